@@ -30,7 +30,7 @@ from copycat.testing.processes import free_ports
 
 MEBIBYTE: Final = 1 << 20
 PLACES: Final = ("program", "directory", "server")
-KINDS: Final = ("map", "small-map", "queue", "texts", "records")
+KINDS: Final = ("map", "small-map", "queue", "texts", "records", "indexed", "pickled")
 STEP_SECONDS_MAX: Final = 900
 SAMPLE_SECONDS: Final = 0.01
 SAMPLES_PER_SEARCH: Final = 20  # the search for new processes reads all of /proc
@@ -44,12 +44,12 @@ import copycat
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
 from copycat.errors import OverloadedError
-from archive import Records, Texts
+from archive import CLASSES
 
 step, target, kind, number = sys.argv[1:4] + [int(sys.argv[4])]
 BATCH = 500
-VALUE_BYTES = 100 if kind in ("small-map", "records") else 1000
-TYPES = {"queue": DistributedQueue[str], "texts": Texts, "records": Records}
+VALUE_BYTES = {"small-map": 100, "records": 100, "indexed": 20, "pickled": 20}.get(kind, 1000)
+TYPES = {"queue": DistributedQueue[str], **CLASSES}
 
 def text(key):
     return f"{key:010}" * (VALUE_BYTES // 10)
@@ -89,7 +89,7 @@ async def main():
     options = {"memory_limit": 0} if step == "load" else {}
     if "://" not in target:
         options["shared"] = target == "shared"
-        if kind in ("texts", "records"):
+        if kind in CLASSES:
             options["resources"] = [TYPES[kind]]
     async with copycat.open(target, timeout=300, session_timeout=60, **options) as cc:
         data = await cc.create("data", TYPES.get(kind, DistributedMap[int, str]))
@@ -117,6 +117,9 @@ asyncio.run(main())
 """
 
 ARCHIVE: Final = """
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
 from copycat.resource import StateMachine, command, query
 
 class Texts(StateMachine):
@@ -151,6 +154,52 @@ class Records(StateMachine):
     @query
     def size(self) -> int:
         return len(self.by_key)
+
+@dataclass
+class Order:
+    number: int
+    customer: str
+
+class Indexed(StateMachine):
+    by_key: dict[int, Order] = {}
+    by_customer: dict[str, Order] = {}
+
+    @command
+    def add(self, first: int, texts: list[str]) -> None:
+        for key, text in enumerate(texts, first):
+            self.by_key[key] = self.by_customer[text] = Order(key, text)
+
+    @command(frees=True)
+    def discard(self, first: int, count: int) -> None:
+        for key in range(first, first + count):
+            if order := self.by_key.pop(key, None):
+                del self.by_customer[order.customer]
+
+    @query
+    def size(self) -> int:
+        return len(self.by_key)
+
+class Shelf(SimpleNamespace):
+    pass
+
+class Pickled(StateMachine, pickle=True):
+    shelf: Any = Shelf(by_key={})
+
+    @command
+    def add(self, first: int, texts: list[str]) -> None:
+        for key, text in enumerate(texts, first):
+            self.shelf.by_key[key] = Order(key, text)
+
+    @command(frees=True)
+    def discard(self, first: int, count: int) -> None:
+        for key in range(first, first + count):
+            self.shelf.by_key.pop(key, None)
+
+    @query
+    def size(self) -> int:
+        return len(self.shelf.by_key)
+
+CLASSES = {"texts": Texts, "records": Records, "indexed": Indexed, "pickled": Pickled}
 """
 
 
@@ -242,7 +291,7 @@ class Case:
         with ExitStack() as stack:
             if self._place == "server":
                 server = ["--id", "a", "--members", f"a={self._address}", "--data", "a"]
-                classes = ["--resources", "archive:Texts,archive:Records"]
+                classes = ["--resources", "archive:Texts,archive:Records,archive:Indexed,archive:Pickled"]
                 stack.enter_context(self._start(python, "-m", "copycat", "server", *server, *classes))
             elif self._place == "directory":
                 idle = stack.enter_context(self._start(python, "worker.py", "idle", self._target, self._kind, "0"))

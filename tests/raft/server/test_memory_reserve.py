@@ -23,14 +23,14 @@ PAGE = bytes(MIB // 4)
 LIMIT = 800 * MIB
 
 
-def fake_data(users=0, builtin=0, *, is_sole=True, members_on_host=1):
+def fake_data(users=0, builtin=0, *, pickled=0, is_sole=True, members_on_host=1):
     """Return a counter whose latest count has these sizes in MiB, and which records the urgency of each request."""
     facts = MemberFacts(True, is_sole, members_on_host, has_users_state=users > 0, stored_bytes=0)
     requests = []
     data = SimpleNamespace(
         bytes_at_shortage=None,
         save_shortage=lambda size: setattr(data, "bytes_at_shortage", size),
-        latest=DataCount(users * MIB, builtin * MIB),
+        latest=DataCount(users * MIB, builtin * MIB, pickled * MIB),
         has_changed=True,
         is_state_being_copied=False,
         describe_member=lambda: facts,
@@ -51,7 +51,10 @@ def look(used, *, host=None, container=None, admitted=0):
         ({"builtin": 100}, "host", 50),
         ({"builtin": 100, "is_sole": False}, "host", 200),
         ({"users": 100}, "host", 800),
-        ({"users": 25, "builtin": 75, "is_sole": False}, "host", 350),
+        ({"users": 100, "is_sole": False}, "host", 1000),
+        ({"users": 100, "pickled": 100}, "host", 1200),
+        ({"users": 100, "pickled": 25}, "host", 900),
+        ({"users": 25, "builtin": 75, "is_sole": False}, "host", 400),
         ({"builtin": 100, "is_sole": False, "members_on_host": 3}, "host", 600),
         ({"builtin": 100, "is_sole": False, "members_on_host": 3}, "container", 200),
         ({"users": 1}, "host", 64),  # the rest of the process is the program's own
@@ -59,13 +62,13 @@ def look(used, *, host=None, container=None, admitted=0):
     ],
 )
 def test_reserve_follows_from_the_state_and_the_members(data, free, expected):
-    rule = MemoryReserve()
+    rule = MemoryReserve(lambda: 0)
     rule.update(look(200, **{free: 5000}), fake_data(**data), has_counted=True)
     assert rule.reserve_bytes == expected * MIB
 
 
 def test_removed_data_may_be_replaced_unless_the_new_data_takes_more_memory():
-    rule, data = MemoryReserve(), fake_data()
+    rule, data = MemoryReserve(lambda: 0), fake_data()
 
     def is_refused(size, used):
         data.latest = DataCount(0, size * MIB)
@@ -77,7 +80,7 @@ def test_removed_data_may_be_replaced_unless_the_new_data_takes_more_memory():
 
 
 def test_peak_of_a_snapshot_refuses_nothing_and_holds_only_a_fast_writer():
-    rule, data = MemoryReserve(), fake_data(users=100)
+    rule, data = MemoryReserve(lambda: 0), fake_data(users=100)
     rule.update(look(100, host=700), data, has_counted=True)
     data.is_state_being_copied = True
     rule.update(look(200, host=600), data)
@@ -91,8 +94,26 @@ def test_peak_of_a_snapshot_refuses_nothing_and_holds_only_a_fast_writer():
     assert (rule.is_holding, rule.is_refusing) == (False, False)
 
 
+def test_data_that_fills_freed_memory_makes_commands_wait_for_a_count():
+    readings = iter([3_000_000, 1_000_000, 1_005_000, 1_100_000])  # the first includes the garbage of the count
+    rule, data = MemoryReserve(lambda: next(readings)), fake_data(users=20)
+    rule.update(look(200, host=200), data, has_counted=True)
+    holds = []
+    for _ in range(3):
+        rule.update(look(200, host=200), data)
+        holds.append(rule.is_holding)
+    assert (holds, data.requests) == ([False, False, True], [True])
+
+
+def test_objects_are_not_counted_while_there_is_room():
+    rule, data = MemoryReserve(lambda: pytest.fail("this pauses a large process")), fake_data(users=20)
+    rule.update(look(200, host=5000), data, has_counted=True)
+    rule.update(look(210, host=5000), data)
+    assert rule.room_bytes > 0
+
+
 def test_optional_count_needs_room_for_a_copy_of_the_users_state():
-    rule, data = MemoryReserve(), fake_data(users=100)
+    rule, data = MemoryReserve(lambda: 0), fake_data(users=100)
     rule.update(look(100, host=700), data, has_counted=True)
     rule.update(look(100, host=150), data)
     assert (data.requests, rule.is_crowded) == ([], True)
@@ -186,7 +207,7 @@ def test_programs_that_each_write_little_are_refused_until_the_shortage_has_ende
 
 @pytest.mark.parametrize(("at_shortage", "is_holding"), [(None, False), (100 * MIB, True)])
 def test_start_beside_a_neighbour_waits_for_a_count_only_if_the_shortage_is_not_new(at_shortage, is_holding):
-    rule, data = MemoryReserve(), fake_data(builtin=100)
+    rule, data = MemoryReserve(lambda: 0), fake_data(builtin=100)
     data.bytes_at_shortage = at_shortage
     rule.update(look(200, host=10), data, is_start=True)
     assert rule.is_holding is is_holding

@@ -29,6 +29,9 @@ RESOURCE_BYTES: Final = 64  # what the catalog and a snapshot store for a resour
 COUNT_PAUSE_RATIO: Final = 20
 """Counts that are not urgent take at most 5 % of the time."""
 
+REFUSING_COUNT_PAUSE_RATIO: Final = 5
+"""A leader that refuses commands for lack of memory counts more often, because only a count can end the refusal."""
+
 
 class DataCounter:
     """Counts the data in the passes of the driver, and keeps the latest result.
@@ -50,7 +53,7 @@ class DataCounter:
         self._count: _Count | None = None
         self._counted_version: tuple[int, int, int] | None = None
         self._counted_at = 0.0
-        self._next_count_at = 0.0
+        self._count_seconds = 0.0  # the duration of the latest count
         memory.watch_data(self)
 
     @property
@@ -99,7 +102,9 @@ class DataCounter:
 
     def request_count(self, *, is_urgent: bool = False) -> None:
         """Start a count soon, unless one is running, or it is not urgent and the previous count is too recent."""
-        if self._count is None and (is_urgent or asyncio.get_running_loop().time() >= self._next_count_at):
+        ratio = COUNT_PAUSE_RATIO if self._memory.problem is None else REFUSING_COUNT_PAUSE_RATIO
+        due_at = self._counted_at + self._count_seconds * ratio
+        if self._count is None and (is_urgent or asyncio.get_running_loop().time() >= due_at):
             self._is_requested = self.is_active = True
             self._driver.wake()
 
@@ -141,11 +146,11 @@ class DataCounter:
             self._driver.wake()
             return
         now = asyncio.get_running_loop().time()
-        self._next_count_at = now + (now - count.began_at) * COUNT_PAUSE_RATIO
+        self._count_seconds = now - count.began_at
         self._counted_at = now
         self._counted_version = count.version
         self._count = None
-        self.latest = DataCount(count.users_bytes, count.builtin_bytes)
+        self.latest = DataCount(count.users_bytes, count.builtin_bytes, count.pickled_bytes)
         self._memory.on_count_progress(has_counted=True)
 
     def _hosts(self) -> Iterable[MachineHost]:
@@ -166,7 +171,8 @@ class _Count:
         self.is_captured = False
         self.users_bytes = 0
         self.builtin_bytes = 0
-        self._states: list[tuple[bool, Iterator[EncodedPart]]] = []
+        self.pickled_bytes = 0
+        self._states: list[tuple[MachineHost, Iterator[EncodedPart]]] = []
         self._sizes = self._iterate_sizes()
 
     def capture(self, hosts: Iterable[MachineHost]) -> Steps[None]:
@@ -174,30 +180,29 @@ class _Count:
             self.builtin_bytes += RESOURCE_BYTES + len(host.path)
             # A user's `snapshot` may raise anything. Snapshots report that; a count must not halt the member.
             with suppress(Exception):
-                self._states.append((host.user_state is not None, (yield from host.capture(to_measure=True))))
+                self._states.append((host, (yield from host.capture(to_measure=True))))
             yield host.current_description
         self.is_captured = True
 
     def add_parts(self) -> bool:
         """Encode a few more parts, and return whether all are counted."""
         parts = total = 0
-        for is_users, size in islice(self._sizes, PARTS_PER_PASS_MAX):
-            if is_users:
-                self.users_bytes += size
-            else:
+        for host, size in islice(self._sizes, PARTS_PER_PASS_MAX):
+            if host.user_state is None:
                 self.builtin_bytes += size
+            else:
+                self.users_bytes += size
+                if host.machine._pickles:
+                    self.pickled_bytes += size
             parts += 1
             total += size
             if total >= COUNT_BYTES_PER_PASS:
                 return False
         return parts < PARTS_PER_PASS_MAX
 
-    def _iterate_sizes(self) -> Iterator[tuple[bool, int]]:
+    def _iterate_sizes(self) -> Iterator[tuple[MachineHost, int]]:
         while self._states:
-            is_users, parts = self._states.pop()
+            host, parts = self._states.pop()
             with suppress(Exception):
                 for part in parts:
-                    yield (
-                        is_users,
-                        sum(map(len, part.fragments)) if isinstance(part, FragmentedPart) else len(part or b""),
-                    )
+                    yield host, sum(map(len, part.fragments)) if isinstance(part, FragmentedPart) else len(part or b"")

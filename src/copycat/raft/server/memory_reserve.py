@@ -6,8 +6,8 @@ the *free* memory with a *reserve* that follows from the state:
 
 - The state's memory is the growth of the process, but at most 16 times its encoded size, because the growth includes
   the program's own objects.
-- The reserve is four times the state of users' classes, plus the built-in state. A sole member never holds a leader's
-  state beside its own, so a quarter of the built-in state is enough for it.
+- The reserve is a multiple of that memory, which is larger for users' classes than for built-in resources. It is
+  smaller for a sole member, which never holds a leader's state beside its own.
 
 A refusal helps only if the data grows. During a shortage, the leader therefore counts its data, and refuses commands
 once the data has grown by 1 MiB. Between counts, the rule assumes the worst of all growth. That estimate can start a
@@ -21,6 +21,7 @@ This module does no I/O.
 Source: protocol §5.3.
 """
 
+from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 MEBIBYTE: Final = 1 << 20
@@ -28,7 +29,9 @@ MEBIBYTE: Final = 1 << 20
 STATE_BYTES_PER_ENCODED_BYTE_MAX: Final = 16  # small numbers and records take about ten times their encoding
 
 # The reserve, in multiples of the state's memory. See the peaks in docs/reference/limits.md.
-USERS_STATE_COPIES: Final = 4.0
+PICKLED_STATE_COPIES: Final = 6.0
+USERS_STATE_COPIES: Final = 5.0
+SOLE_USERS_STATE_COPIES: Final = 4.0
 BUILTIN_STATE_COPIES: Final = 1.0
 SOLE_BUILTIN_STATE_COPIES: Final = 0.25
 
@@ -67,10 +70,15 @@ class FreeMemory(NamedTuple):
 
 
 class DataCount(NamedTuple):
-    """The encoded size of the state of users' classes, and of the built-in resources."""
+    """The encoded size of the state of users' classes, and of the built-in resources.
+
+    Attributes:
+        pickled_bytes: The part of `users_bytes` that belongs to classes with `pickle=True`.
+    """
 
     users_bytes: int
     builtin_bytes: int
+    pickled_bytes: int = 0
 
     @property
     def total_bytes(self) -> int:
@@ -138,6 +146,9 @@ class _Shortage(NamedTuple):
 class MemoryReserve:
     """Applies the default rule to one member.
 
+    Args:
+        count_objects: Returns the number of the process's objects. It is slow, and is called only during a shortage.
+
     Attributes:
         reserve_bytes: The memory that must stay free. On a host with several members, it is the reserve of all.
         free_bytes: The free memory of the host or of the container, whichever leaves less beyond its reserve.
@@ -146,12 +157,14 @@ class MemoryReserve:
         is_crowded: Whether the leader is short of memory only because of other programs.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, count_objects: Callable[[], int]) -> None:
         self.reserve_bytes = 0
         self.free_bytes = 0
         self.is_refusing = False
         self.is_holding = False
         self.is_crowded = False
+        self._count_objects = count_objects
+        self._objects_min = 0  # since `_reference`
         self._state_bytes = 0
         self._at_count: Measurement | None = None
         self._reserve_at_count = 0
@@ -206,7 +219,8 @@ class MemoryReserve:
 
     def _estimate_reserve(self, now: Measurement, count: DataCount | None, facts: MemberFacts) -> None:
         builtin_copies = SOLE_BUILTIN_STATE_COPIES if facts.is_sole else BUILTIN_STATE_COPIES
-        copies_max = USERS_STATE_COPIES if facts.has_users_state else builtin_copies
+        users_copies = SOLE_USERS_STATE_COPIES if facts.is_sole else USERS_STATE_COPIES
+        copies_max = PICKLED_STATE_COPIES if facts.has_users_state else builtin_copies
         state = now.growth
         reserve = state * copies_max
         if count is not None and self._at_count is not None:
@@ -215,7 +229,8 @@ class MemoryReserve:
             state = min(state, (count.total_bytes + admitted) * STATE_BYTES_PER_ENCODED_BYTE_MAX + grown)
             state = max(state, count.total_bytes)  # the state may have reused memory that the program had freed
             users_share = count.users_bytes / max(1, count.total_bytes)
-            copies = users_share * USERS_STATE_COPIES + (1 - users_share) * builtin_copies
+            copies = users_share * users_copies + (1 - users_share) * builtin_copies
+            copies += count.pickled_bytes / max(1, count.total_bytes) * (PICKLED_STATE_COPIES - users_copies)
             uncounted = min(state, max(admitted, grown))
             reserve = (state - uncounted) * copies + uncounted * copies_max
         self._state_bytes = state
@@ -224,8 +239,11 @@ class MemoryReserve:
         self.free_bytes, self.reserve_bytes = min(known, key=lambda each: each[0] - each[1])
 
     def _handle_shortage(self, now: Measurement, data: CountedData, facts: MemberFacts, *, has_counted: bool) -> None:
+        objects = self._count_objects()
         if has_counted or self._reference is None:
             self._reference = now
+            self._objects_min = objects
+        self._objects_min = min(self._objects_min, objects)  # the garbage of a copy may be collected much later
         if has_counted and data.latest is not None:
             first_bytes = data.latest.total_bytes if data.bytes_at_shortage is None else data.bytes_at_shortage
             data.save_shortage(first_bytes)
@@ -240,7 +258,8 @@ class MemoryReserve:
             if data.has_changed:
                 data.request_count()
             return
-        grown = now.used - self._reference.used
+        # New data first fills the memory that a count or a snapshot has freed, which does not enlarge the process.
+        grown = max(now.used - self._reference.used, (objects - self._objects_min) * LIVE_BYTES_PER_OBJECT)
         admitted = now.admitted - self._reference.admitted
         urgent_bytes = min(self._state_bytes // URGENT_STATE_DIVISOR, self.free_bytes // URGENT_FREE_DIVISOR)
         # A copy of the state explains the growth, unless the commands could have taken a quarter of the free memory.
