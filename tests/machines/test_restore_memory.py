@@ -66,3 +66,24 @@ def test_restore_holds_one_copy_of_the_encoding(name):
         tracemalloc.stop()
     assert getattr(member.host.machine, name) == value
     assert peak_bytes < state_bytes + sum(map(len, member.chunks)) + (2 << 20)
+
+
+class Catalog(StateMachine, name="test.catalog"):
+    orders: list[Order] | None = None
+    recent: list[Order] | None = None
+
+
+@pytest.mark.long
+def test_further_reference_to_a_shared_record_adds_little_to_a_snapshot():
+    def peak_bytes(references):
+        (member,) = Members(Catalog).members
+        member.host.machine.orders = shared = orders()
+        member.host.machine.recent = shared * references
+        tracemalloc.start()
+        try:
+            member.snapshot()
+            return tracemalloc.get_traced_memory()[1] - sum(map(len, member.chunks))
+        finally:
+            tracemalloc.stop()
+
+    assert peak_bytes(5) - peak_bytes(1) < 4 * len(orders()) * 50  # a dict for each reference would take 184 bytes

@@ -23,11 +23,15 @@ PAGE = bytes(MIB // 4)
 LIMIT = 800 * MIB
 
 
+class FakeData(SimpleNamespace):
+    """A subclass, because the monitor needs a weak reference."""
+
+
 def fake_data(users=0, builtin=0, *, pickled=0, is_sole=True, members_on_host=1):
     """Return a counter whose latest count has these sizes in MiB, and which records the urgency of each request."""
     facts = MemberFacts(True, is_sole, members_on_host, has_users_state=users > 0, stored_bytes=0)
     requests = []
-    data = SimpleNamespace(
+    data = FakeData(
         bytes_at_shortage=None,
         save_shortage=lambda size: setattr(data, "bytes_at_shortage", size),
         latest=DataCount(users * MIB, builtin * MIB, pickled * MIB),
@@ -103,6 +107,38 @@ def test_data_that_fills_freed_memory_makes_commands_wait_for_a_count():
         rule.update(look(200, host=200), data)
         holds.append(rule.is_holding)
     assert (holds, data.requests) == ([False, False, True], [True])
+
+
+@pytest.mark.parametrize(
+    ("free", "data_growth", "expected"),
+    [(200, 0, [True, False, False]), (200, MIB // 3, [True, True, True]), (30, 0, [False, False, False])],
+    ids=["own objects", "data", "no room to count"],
+)
+def test_temporary_objects_of_the_program_cause_at_most_one_count(free, data_growth, expected):
+    process = SimpleNamespace(objects=1_000_000)
+    rule, data = MemoryReserve(lambda: process.objects), fake_data(users=20)
+    rule.update(look(100, host=free), data, has_counted=True)
+    holds = []
+    for _ in range(3):
+        process.objects += 40_000
+        rule.update(look(100, host=free), data)
+        holds.append(rule.is_holding)
+        process.objects -= 40_000
+        data.latest = DataCount(data.latest.users_bytes + data_growth, 0)
+        rule.update(look(100, host=free), data, has_counted=rule.is_holding)
+    assert holds == expected
+
+
+def test_growth_from_small_commands_is_measured_before_the_next_poll():
+    memory, data = SimulatedMemory(), fake_data(users=1)
+    memory.free = FreeMemory(300 * MIB, None, 300 * MIB)
+    monitor = MemoryMonitor(None, "a", memory)
+    monitor.watch_data(data)
+    monitor.poll()
+    for _ in range(16):
+        memory.used += 4 * MIB
+        monitor.record_admitted_bytes(100)
+    assert monitor.used_bytes == 64 * MIB
 
 
 def test_objects_are_not_counted_while_there_is_room():

@@ -143,6 +143,40 @@ class _Shortage(NamedTuple):
     data_bytes_min: int
 
 
+class _ObjectGrowth:
+    """Estimates the growth since the latest count from the number of objects.
+
+    New data first fills the memory that a count or a snapshot has freed, so the size of the process does not show it.
+    """
+
+    def __init__(self) -> None:
+        self._latest = 0
+        self._least: int | None = None  # the garbage of a count may be collected much later
+        self._rise_bytes = 0
+        self._own_bytes = 0  # the largest rise that the data did not explain, and that the program may repeat
+        self._data_bytes: int | None = None
+
+    @property
+    def grown_bytes(self) -> int:
+        return self._rise_bytes - self._own_bytes
+
+    def update(self, objects: int, *, is_settled: bool) -> None:
+        """Take a new number of objects. Unless `is_settled`, it may include a copy of the state."""
+        self._latest = objects
+        self._least = objects if self._least is None else min(self._least, objects)
+        if is_settled:
+            self._rise_bytes = max(self._rise_bytes, (objects - self._least) * LIVE_BYTES_PER_OBJECT)
+
+    def restart(self, data_bytes: int) -> None:
+        """Measure from a new count on."""
+        if self._data_bytes is not None:
+            explained = max(0, data_bytes - self._data_bytes) * STATE_BYTES_PER_ENCODED_BYTE_MAX
+            self._own_bytes = max(self._own_bytes, self._rise_bytes - explained)
+        self._data_bytes = data_bytes
+        self._least = self._latest
+        self._rise_bytes = 0
+
+
 class MemoryReserve:
     """Applies the default rule to one member.
 
@@ -164,7 +198,7 @@ class MemoryReserve:
         self.is_holding = False
         self.is_crowded = False
         self._count_objects = count_objects
-        self._objects_min = 0  # since `_reference`
+        self._objects: _ObjectGrowth | None = None  # during a shortage
         self._state_bytes = 0
         self._at_count: Measurement | None = None
         self._reserve_at_count = 0
@@ -195,7 +229,7 @@ class MemoryReserve:
                 self._hold_for_first_count(now, data, facts)
             return
         self.is_refusing = self.is_holding = self.is_crowded = False
-        self._reference = self._shortage = None
+        self._reference = self._shortage = self._objects = None
         if self.room_bytes >= 0 and not data.is_state_being_copied:  # during a start, the state is still incomplete
             data.save_shortage(None)
         limit = now.used + self.room_bytes
@@ -239,12 +273,12 @@ class MemoryReserve:
         self.free_bytes, self.reserve_bytes = min(known, key=lambda each: each[0] - each[1])
 
     def _handle_shortage(self, now: Measurement, data: CountedData, facts: MemberFacts, *, has_counted: bool) -> None:
-        objects = self._count_objects()
         if has_counted or self._reference is None:
             self._reference = now
-            self._objects_min = objects
-        self._objects_min = min(self._objects_min, objects)  # the garbage of a copy may be collected much later
+        objects = self._objects = self._objects or _ObjectGrowth()
+        objects.update(self._count_objects(), is_settled=not (has_counted or data.is_state_being_copied))
         if has_counted and data.latest is not None:
+            objects.restart(data.latest.total_bytes)
             first_bytes = data.latest.total_bytes if data.bytes_at_shortage is None else data.bytes_at_shortage
             data.save_shortage(first_bytes)
             self._judge_count(now, data.latest.total_bytes, first_bytes)
@@ -258,8 +292,8 @@ class MemoryReserve:
             if data.has_changed:
                 data.request_count()
             return
-        # New data first fills the memory that a count or a snapshot has freed, which does not enlarge the process.
-        grown = max(now.used - self._reference.used, (objects - self._objects_min) * LIVE_BYTES_PER_OBJECT)
+        # Objects in freed memory do not enlarge the process, so they are no reason for a count that might not fit.
+        grown = max(now.used - self._reference.used, objects.grown_bytes if has_room_to_count else 0)
         admitted = now.admitted - self._reference.admitted
         urgent_bytes = min(self._state_bytes // URGENT_STATE_DIVISOR, self.free_bytes // URGENT_FREE_DIVISOR)
         # A copy of the state explains the growth, unless the commands could have taken a quarter of the free memory.
