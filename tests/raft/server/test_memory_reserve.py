@@ -83,6 +83,16 @@ def test_removed_data_may_be_replaced_unless_the_new_data_takes_more_memory():
     assert [is_refused(*each) for each in steps] == [False, True, False, False, True, False, True, False]
 
 
+@pytest.mark.parametrize(("objects", "is_refused"), [(600_000, False), (1_200_000, True)])
+def test_memory_that_a_count_leaves_does_not_end_the_replacement_of_removed_records(objects, is_refused):
+    readings = iter([1_000_000, 500_000, objects])
+    rule, data = MemoryReserve(lambda: next(readings)), fake_data()
+    for size, used in [(40, 200), (20, 200), (24, 230)]:
+        data.latest = DataCount(size * MIB, 0)
+        rule.update(look(used, host=400 - used), data, has_counted=True)
+    assert rule.is_refusing is is_refused
+
+
 def test_peak_of_a_snapshot_refuses_nothing_and_holds_only_a_fast_writer():
     rule, data = MemoryReserve(lambda: 0), fake_data(users=100)
     rule.update(look(100, host=700), data, has_counted=True)

@@ -137,9 +137,14 @@ class Measurement(NamedTuple):
 
 
 class _Shortage(NamedTuple):
-    """How much memory may be needed while removed data is replaced, and the least data of this shortage."""
+    """How much memory may be needed while removed data is replaced, and the least data of this shortage.
+
+    Attributes:
+        live_bytes: The estimated memory of the data at the first count.
+    """
 
     demand_bytes_max: int
+    live_bytes: int
     data_bytes_min: int
 
 
@@ -275,13 +280,14 @@ class MemoryReserve:
     def _handle_shortage(self, now: Measurement, data: CountedData, facts: MemberFacts, *, has_counted: bool) -> None:
         if has_counted or self._reference is None:
             self._reference = now
+        object_count = self._count_objects()
         objects = self._objects = self._objects or _ObjectGrowth()
-        objects.update(self._count_objects(), is_settled=not (has_counted or data.is_state_being_copied))
+        objects.update(object_count, is_settled=not (has_counted or data.is_state_being_copied))
         if has_counted and data.latest is not None:
             objects.restart(data.latest.total_bytes)
             first_bytes = data.latest.total_bytes if data.bytes_at_shortage is None else data.bytes_at_shortage
             data.save_shortage(first_bytes)
-            self._judge_count(now, data.latest.total_bytes, first_bytes)
+            self._judge_count(now, data.latest, object_count, first_bytes)
             self.is_holding = False
         has_room_to_count = _has_room_to_count(now, data.latest, facts)
         is_certain = self._shortage is not None or not has_room_to_count
@@ -305,14 +311,18 @@ class MemoryReserve:
         if self.is_holding or (is_due and has_room_to_count):
             data.request_count(is_urgent=self.is_holding)
 
-    def _judge_count(self, now: Measurement, data_bytes: int, first_bytes: int) -> None:
+    def _judge_count(self, now: Measurement, count: DataCount, objects: int, first_bytes: int) -> None:
         """Decide whether the data has grown during the shortage.
 
         Removed data may be replaced, although the process seldom shrinks. But the new data may need more memory for
         each encoded byte, so the replacement also ends when it has used a quarter of the memory that was free.
         """
-        demand = now.used + self.reserve_bytes
-        first = self._shortage or _Shortage(demand + self.free_bytes // 4, first_bytes)
+        data_bytes = count.total_bytes
+        live = max(1, count.estimate_live_bytes(objects, 0))
+        first = self._shortage or _Shortage(now.used + self.reserve_bytes + self.free_bytes // 4, live, first_bytes)
+        # A count leaves freed memory in the process, and the reserve for users' classes multiplies that error.
+        share = min(1.0, live / first.live_bytes) if count.users_bytes > count.builtin_bytes else 1.0
+        demand = now.used + self.reserve_bytes * share
         self._shortage = first._replace(data_bytes_min=min(first.data_bytes_min, data_bytes))
         allowed = first_bytes if demand <= first.demand_bytes_max else self._shortage.data_bytes_min
         self.is_refusing = data_bytes >= allowed + DATA_GROWTH_BYTES_MAX
