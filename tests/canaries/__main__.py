@@ -1,8 +1,8 @@
 """Search for each canary (a deliberately injected bug) with the simulator, and report which check detected it.
 
 `make canaries` runs this program. The number of seeds and the CPU seconds are medians of three searches. A check is
-identified by the number of its invariant (reliability §1), or by its message if it has no number. Each seed that finds
-a canary must pass when the canary is absent.
+identified by the number of its invariant (reliability §1), or by its message if it has no number. Each seed that fails
+with a canary must pass when the canary is absent.
 """
 
 import argparse
@@ -35,15 +35,17 @@ def summarize_searches(canary: Canary, starts: int) -> CanarySummary:
     """Search for a canary `starts` times, each from a different first seed, and summarize the results.
 
     Raises:
-        SearchError: If a search does not find the canary, or if the seed that found it also fails without the canary.
+        SearchError: If a search does not find the canary, or if a seed also fails without the canary.
     """
     findings = [search(canary, start * SEED_STRIDE) for start in range(starts)]
     for finding in findings:
         if finding.seed is None:
             spent = f"{finding.seeds} seeds and {finding.cpu_seconds} s"
+            if finding.skipped_seeds:
+                spent += f", of which {finding.skipped_seeds} failed for other reasons"
             raise SearchError(f"{canary.name}: not found, in {spent}. It means that {canary.danger}")
-        # This raises if the seed also fails without the canary.
-        search(None, finding.seed, seeds=1, simulation=canary.simulation)
+        for seed in [*finding.skipped_seeds, finding.seed]:
+            search(None, seed, seeds=1, simulation=canary.simulation)  # raises if the seed fails without the canary
     return CanarySummary(
         found_by=", ".join(_detecting_checks(findings, canary)),
         seeds=f"{median(finding.seeds for finding in findings):.0f}",

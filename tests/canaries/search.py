@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from importlib import import_module
 from random import Random
@@ -64,12 +64,18 @@ IN_VAIN = re.compile(r"waited [\d.]+ s for")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """How a search ended: with `seed`, of which `problem` is the first that counts; None when the budget was spent."""
+    """How a search ended: with `seed`, of which `problem` is the first that counts; None when the budget was spent.
+
+    Attributes:
+        skipped_seeds: The seeds that failed in a way that none of the canary's judges reports, such as a crash. They
+            do not count as findings, and must pass without the canary.
+    """
 
     seed: int | None
     seeds: int
     cpu_seconds: float
     problem: str = ""
+    skipped_seeds: list[int] = field(default_factory=list)
 
 
 class SearchError(Exception):
@@ -121,6 +127,7 @@ def _look(canary: Canary | None, simulation: str, first: int, seeds: int, cpu_se
     logging.disable(logging.CRITICAL)
     started = time.process_time()
     tried = 0
+    skipped = []
     while tried < seeds and time.process_time() - started < cpu_seconds:
         print(f"seed {first + tried}", file=sys.stderr, flush=True)  # shown only if the search fails
         faulthandler.dump_traceback_later(SEED_TIMEOUT_SECONDS, exit=True)
@@ -130,10 +137,12 @@ def _look(canary: Canary | None, simulation: str, first: int, seeds: int, cpu_se
         spent = round(time.process_time() - started, 2)
         for problem in report.problems:
             if canary is not None and judge_of(problem, canary):
-                return Finding(seed=report.seed, seeds=tried, cpu_seconds=spent, problem=problem)
+                return Finding(seed=report.seed, seeds=tried, cpu_seconds=spent, problem=problem, skipped_seeds=skipped)
+        if report.problems and canary is None:
+            raise SearchError(f"seed {report.seed} fails without a canary: {'; '.join(report.problems)}")
         if report.problems:
-            raise SearchError(f"seed {report.seed} failed for another reason: {'; '.join(report.problems)}")
-    return Finding(seed=None, seeds=tried, cpu_seconds=round(time.process_time() - started, 2))
+            skipped.append(report.seed)
+    return Finding(seed=None, seeds=tried, cpu_seconds=round(time.process_time() - started, 2), skipped_seeds=skipped)
 
 
 def _runner(simulation: str) -> Callable[[int], Any]:
