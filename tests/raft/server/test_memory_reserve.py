@@ -139,6 +139,16 @@ def test_temporary_objects_of_the_program_cause_at_most_one_count(free, data_gro
     assert holds == expected
 
 
+def test_memory_that_the_program_has_returned_hides_little_growth():
+    rule, data = MemoryReserve(lambda: 0), fake_data(users=20)
+    rule.update(look(265, host=35), data, has_counted=True)
+    holds = []
+    for used in (100, 120, 135):
+        rule.update(look(used, host=300 - used), data)
+        holds.append(rule.is_holding)
+    assert holds == [False, False, True]
+
+
 def test_growth_from_small_commands_is_measured_before_the_next_poll():
     memory, data = SimulatedMemory(), fake_data(users=1)
     memory.free = FreeMemory(300 * MIB, None, 300 * MIB)

@@ -41,6 +41,7 @@ DATA_GROWTH_BYTES_MAX: Final = MEBIBYTE  # how much the data may grow during a s
 # memory. Otherwise a fast writer would use up the reserve while the leader counts.
 URGENT_STATE_DIVISOR: Final = 32
 URGENT_FREE_DIVISOR: Final = 16
+SHRINKAGE_FREE_DIVISOR: Final = 8  # a process may return this share of the free memory, and retake it without a count
 
 NEAR_LIMIT_FRACTION: Final = 0.75  # just below the alert CopycatMemoryNearLimit, which needs an exact limit
 UNCERTAIN_LIMIT_DIVISOR: Final = 16
@@ -280,6 +281,9 @@ class MemoryReserve:
     def _handle_shortage(self, now: Measurement, data: CountedData, facts: MemberFacts, *, has_counted: bool) -> None:
         if has_counted or self._reference is None:
             self._reference = now
+        # If the process has shrunk since then, the data must not take that memory unnoticed.
+        used_max = now.used + self.free_bytes // SHRINKAGE_FREE_DIVISOR
+        self._reference = self._reference._replace(used=min(self._reference.used, used_max))
         object_count = self._count_objects()
         objects = self._objects = self._objects or _ObjectGrowth()
         objects.update(object_count, is_settled=not (has_counted or data.is_state_being_copied))
