@@ -108,6 +108,16 @@ def test_peak_of_a_snapshot_refuses_nothing_and_holds_only_a_fast_writer():
     assert (rule.is_holding, rule.is_refusing) == (False, False)
 
 
+def test_snapshot_holds_a_writer_sooner_once_a_count_has_confirmed_the_shortage():
+    rule, data = MemoryReserve(lambda: 0), fake_data(users=100)
+    rule.update(look(200, host=600), data, has_counted=True)
+    data.is_state_being_copied = True
+    rule.update(look(300, host=500, admitted=1), data)
+    assert not rule.is_holding
+    rule.update(look(300, host=500, admitted=2), data)
+    assert rule.is_holding
+
+
 def test_data_that_fills_freed_memory_makes_commands_wait_for_a_count():
     readings = iter([3_000_000, 1_000_000, 1_005_000, 1_100_000])  # the first includes the garbage of the count
     rule, data = MemoryReserve(lambda: next(readings)), fake_data(users=20)

@@ -41,6 +41,7 @@ DATA_GROWTH_BYTES_MAX: Final = MEBIBYTE  # how much the data may grow during a s
 # memory. Otherwise a fast writer would use up the reserve while the leader counts.
 URGENT_STATE_DIVISOR: Final = 32
 URGENT_FREE_DIVISOR: Final = 16
+UNCONFIRMED_FREE_DIVISOR: Final = 4
 SHRINKAGE_FREE_DIVISOR: Final = 8  # a process may return this share of the free memory, and retake it without a count
 
 NEAR_LIMIT_FRACTION: Final = 0.75  # just below the alert CopycatMemoryNearLimit, which needs an exact limit
@@ -306,10 +307,10 @@ class MemoryReserve:
         grown = max(now.used - self._reference.used, objects.grown_bytes if has_room_to_count else 0)
         admitted = now.admitted - self._reference.admitted
         urgent_bytes = min(self._state_bytes // URGENT_STATE_DIVISOR, self.free_bytes // URGENT_FREE_DIVISOR)
-        # A copy of the state explains the growth, unless the commands could have taken a quarter of the free memory.
-        may_be_data = (
-            not data.is_state_being_copied or 4 * admitted * STATE_BYTES_PER_ENCODED_BYTE_MAX >= self.free_bytes
-        )
+        # A copy of the state explains the growth, unless the commands could have taken a share of the free memory. The
+        # share is larger until a count has confirmed the shortage, because the copy may be its only cause.
+        share = self.free_bytes // (UNCONFIRMED_FREE_DIVISOR if self._shortage is None else URGENT_FREE_DIVISOR)
+        may_be_data = not data.is_state_being_copied or admitted * STATE_BYTES_PER_ENCODED_BYTE_MAX >= share
         self.is_holding |= grown >= max(MEBIBYTE, urgent_bytes) and may_be_data and data.has_changed
         is_due = self._shortage is None or (max(admitted, grown) >= DATA_GROWTH_BYTES_MAX and data.has_changed)
         if self.is_holding or (is_due and has_room_to_count):
