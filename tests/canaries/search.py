@@ -64,9 +64,11 @@ IN_VAIN = re.compile(r"waited [\d.]+ s for")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """How a search ended: with `seed`, of which `problem` is the first that counts; None when the budget was spent.
+    """The result of one search for a canary.
 
     Attributes:
+        seed: The seed that found the canary, or None if no seed found it within the budget.
+        problem: The first failure of that seed that one of the canary's judges has reported.
         skipped_seeds: The seeds that failed in a way that none of the canary's judges reports, such as a crash. They
             do not count as findings, and must pass without the canary.
     """

@@ -24,7 +24,7 @@ LIMIT = 800 * MIB
 
 
 class FakeData(SimpleNamespace):
-    """A subclass, because the monitor needs a weak reference."""
+    """Stands in for `DataCounter`. The monitor holds a weak reference, which SimpleNamespace does not support."""
 
 
 def fake_data(users=0, builtin=0, *, pickled=0, is_sole=True, members_on_host=1):

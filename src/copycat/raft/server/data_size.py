@@ -30,7 +30,7 @@ COUNT_PAUSE_RATIO: Final = 20
 """Counts that are not urgent take at most 5 % of the time."""
 
 REFUSING_COUNT_PAUSE_RATIO: Final = 5
-"""A leader that refuses commands for lack of memory counts more often, because only a count can end the refusal."""
+"""Replaces `COUNT_PAUSE_RATIO` while writes are refused for lack of memory, so that removals are noticed sooner."""
 
 
 class DataCounter:

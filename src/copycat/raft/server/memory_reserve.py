@@ -72,9 +72,11 @@ class FreeMemory(NamedTuple):
 
 
 class DataCount(NamedTuple):
-    """The encoded size of the state of users' classes, and of the built-in resources.
+    """The result of a *count*, which measures the replicated state by encoding it as a snapshot would.
 
     Attributes:
+        users_bytes: The encoded size of all user-defined state machines.
+        builtin_bytes: The encoded size of all built-in resources, such as maps and queues.
         pickled_bytes: The part of `users_bytes` that belongs to classes with `pickle=True`.
     """
 
@@ -139,10 +141,12 @@ class Measurement(NamedTuple):
 
 
 class _Shortage(NamedTuple):
-    """How much memory may be needed while removed data is replaced, and the least data of this shortage.
+    """The measurements that decide whether clients may write as much data as they removed during a memory shortage.
 
     Attributes:
-        live_bytes: The estimated memory of the data at the first count.
+        demand_bytes_max: Such writes are allowed while the process size plus the reserve is at most this value.
+        live_bytes: The estimated memory of the data when its size was first measured in this shortage.
+        data_bytes_min: The smallest encoded size that the data has had in this shortage.
     """
 
     demand_bytes_max: int
@@ -151,16 +155,17 @@ class _Shortage(NamedTuple):
 
 
 class _ObjectGrowth:
-    """Estimates the growth since the latest count from the number of objects.
+    """Uses the number of Python objects to estimate how much the state has grown since its size was last measured.
 
-    New data first fills the memory that a count or a snapshot has freed, so the size of the process does not show it.
+    Measuring the state or taking a snapshot leaves freed memory in the process. New data fills that memory first, so
+    the size of the process does not show such growth.
     """
 
     def __init__(self) -> None:
         self._latest = 0
         self._least: int | None = None  # the garbage of a count may be collected much later
         self._rise_bytes = 0
-        self._own_bytes = 0  # the largest rise that the data did not explain, and that the program may repeat
+        self._own_bytes = 0  # the largest rise so far that was caused by the program's own objects
         self._data_bytes: int | None = None
 
     @property
@@ -168,14 +173,18 @@ class _ObjectGrowth:
         return self._rise_bytes - self._own_bytes
 
     def update(self, objects: int, *, is_settled: bool) -> None:
-        """Take a new number of objects. Unless `is_settled`, it may include a copy of the state."""
+        """Record the current number of Python objects.
+
+        Args:
+            is_settled: False if a temporary copy of the state may exist, in which case a rise is ignored.
+        """
         self._latest = objects
         self._least = objects if self._least is None else min(self._least, objects)
         if is_settled:
             self._rise_bytes = max(self._rise_bytes, (objects - self._least) * LIVE_BYTES_PER_OBJECT)
 
     def restart(self, data_bytes: int) -> None:
-        """Measure from a new count on."""
+        """Reset the estimate to zero, because the encoded size of the state has just been measured as `data_bytes`."""
         if self._data_bytes is not None:
             explained = max(0, data_bytes - self._data_bytes) * STATE_BYTES_PER_ENCODED_BYTE_MAX
             self._own_bytes = max(self._own_bytes, self._rise_bytes - explained)
@@ -282,7 +291,7 @@ class MemoryReserve:
     def _handle_shortage(self, now: Measurement, data: CountedData, facts: MemberFacts, *, has_counted: bool) -> None:
         if has_counted or self._reference is None:
             self._reference = now
-        # If the process has shrunk since then, the data must not take that memory unnoticed.
+        # Lower the reference when the process shrinks, or new data could refill the returned memory unnoticed.
         used_max = now.used + self.free_bytes // SHRINKAGE_FREE_DIVISOR
         self._reference = self._reference._replace(used=min(self._reference.used, used_max))
         object_count = self._count_objects()
@@ -303,7 +312,7 @@ class MemoryReserve:
             if data.has_changed:
                 data.request_count()
             return
-        # Objects in freed memory do not enlarge the process, so they are no reason for a count that might not fit.
+        # Objects that reuse freed memory do not enlarge the process, so they never justify a count that lacks memory.
         grown = max(now.used - self._reference.used, objects.grown_bytes if has_room_to_count else 0)
         admitted = now.admitted - self._reference.admitted
         urgent_bytes = min(self._state_bytes // URGENT_STATE_DIVISOR, self.free_bytes // URGENT_FREE_DIVISOR)
