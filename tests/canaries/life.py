@@ -83,5 +83,6 @@ LIFE = (
         after="if role.first_lease_round == NEVER:",
         danger="the old leader answers reads by its lease while the new one writes",
         judges=("12",),
+        simulation="lease transfer",
     ),
 )

@@ -37,6 +37,7 @@ SIMULATIONS = {
     "fences": ("tests.coordination.stalled_holders", "run_fences_seed"),
     "interrupted transfer": ("tests.testing.simulator.rare_endings", "run_interrupted_transfer_seed"),
     "needed replay": ("tests.testing.simulator.rare_endings", "run_needed_replay_seed"),
+    "lease transfer": ("tests.testing.simulator.lease_transfer", "run_lease_transfer_seed"),
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""
 
