@@ -146,6 +146,7 @@ LATER: tuple[Canary, ...] = (
         after="if is_done and mark.expires_at:",
         danger="a mail is sent twice that was sent before its sender asked again",
         judges=("15",),
+        simulation="late repeats",
     ),
     Canary(
         name="A cancelled item stays in its queue",
