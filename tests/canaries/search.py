@@ -37,8 +37,8 @@ SIMULATIONS = {
     "fences": ("tests.coordination.stalled_holders", "run_fences_seed"),
     "interrupted transfer": ("tests.testing.simulator.rare_endings", "run_interrupted_transfer_seed"),
     "needed replay": ("tests.testing.simulator.rare_endings", "run_needed_replay_seed"),
-    "lease transfer": ("tests.testing.simulator.lease_transfer", "run_lease_transfer_seed"),
-    "late repeats": ("tests.testing.simulator.late_repeats", "run_late_repeats_seed"),
+    "lease transfer": ("tests.testing.directed.lease_transfer", "run_lease_transfer_seed"),
+    "late repeats": ("tests.testing.directed.late_repeats", "run_late_repeats_seed"),
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""
 

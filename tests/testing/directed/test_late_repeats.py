@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.testing.simulator.late_repeats import run_late_repeats_seed
+from tests.testing.directed.late_repeats import run_late_repeats_seed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.testing.simulator.lease_transfer import run_lease_transfer_seed
+from tests.testing.directed.lease_transfer import run_lease_transfer_seed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 

@@ -1,0 +1,1 @@
+"""Directed simulations of situations that random faults seldom produce, and their tests."""
