@@ -30,7 +30,9 @@ COUNT_PAUSE_RATIO: Final = 20
 """Counts that are not urgent take at most 5 % of the time."""
 
 REFUSING_COUNT_PAUSE_RATIO: Final = 5
-"""Replaces `COUNT_PAUSE_RATIO` while writes are refused for lack of memory, so that removals are noticed sooner."""
+"""While the leader refuses writes for lack of memory, it pauses for this multiple of a measurement's duration before
+it measures the state again. The pause is shorter than usual, so that writes resume soon after clients delete data.
+"""
 
 
 class DataCounter:

@@ -141,7 +141,7 @@ class Measurement(NamedTuple):
 
 
 class _Shortage(NamedTuple):
-    """The measurements that decide whether clients may write as much data as they removed during a memory shortage.
+    """The bounds of one period of low memory, within which clients may replace the data that they have deleted.
 
     Attributes:
         demand_bytes_max: Such writes are allowed while the process size plus the reserve is at most this value.
@@ -173,7 +173,7 @@ class _ObjectGrowth:
         return self._rise_bytes - self._own_bytes
 
     def update(self, objects: int, *, is_settled: bool) -> None:
-        """Record the current number of Python objects.
+        """Update the estimated growth of the state from the number of Python objects that the process now has.
 
         Args:
             is_settled: False if a temporary copy of the state may exist, in which case a rise is ignored.
@@ -184,7 +184,7 @@ class _ObjectGrowth:
             self._rise_bytes = max(self._rise_bytes, (objects - self._least) * LIVE_BYTES_PER_OBJECT)
 
     def restart(self, data_bytes: int) -> None:
-        """Reset the estimate to zero, because the encoded size of the state has just been measured as `data_bytes`."""
+        """Start estimating the growth from zero. `data_bytes` is the newly measured size of the encoded state."""
         if self._data_bytes is not None:
             explained = max(0, data_bytes - self._data_bytes) * STATE_BYTES_PER_ENCODED_BYTE_MAX
             self._own_bytes = max(self._own_bytes, self._rise_bytes - explained)
