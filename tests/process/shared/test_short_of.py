@@ -40,6 +40,7 @@ from copycat.shared.keeping import KEEPER_ENABLED_ENV_VAR
 from tests.process.shared import short_of
 from tests.process.shared.short_of import ALL, HURRY_SECONDS, TIMEOUT_SECONDS
 from tests.process.shared.support import PATIENCE_SECONDS, shared
+from tests.support.command_line import STALL_WARNINGS
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow]
 
@@ -250,7 +251,9 @@ class Trial:
             return  # libuv ends a process that has lost its last files between `make_room` and its first loop
         assert self.needy.status == 0
         said, error = "\n".join(self.needy.said) + self._log(), self._shortage.error
-        has_noticed = "failed" in said or self._log() or not self._has_served
+        # A busy host stalls the process whether or not a call fails, so a warning about a stall has no cause to name.
+        logged = [line for line in self._log().splitlines() if not any(each in line for each in STALL_WARNINGS)]
+        has_noticed = "failed" in said or logged or not self._has_served
         if self._is_strict and has_noticed:
             reasons = [os.strerror(getattr(errno, error)), *REASONS.get(error, ())]
             assert any(reason.lower() in said.lower() for reason in reasons), "it does not name the reason"
