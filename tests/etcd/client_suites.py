@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 PATIENCE_SECONDS = 900
+NODE_PASSWORD_TESTS = "roles and auth|#114"
+"""The tests that need etcd's users and passwords, which Copycat lacks. If one fails, etcd refuses all later tests."""
 
 
 def python_suite(package: str, needs: Sequence[str], directory: Path) -> Path:
@@ -53,15 +55,17 @@ class NodeSuite:
         for before, after in (
             (
                 "credentials: { rootCertificate }",
-                "credentials: { rootCertificate, privateKey: tlsKey, certChain: tlsCert }",
+                "credentials: { rootCertificate, privateKey: tlsKey, certChain: tlsCert }, "
+                # Node.js 26 does not accept an IP address as the name of a TLS server.
+                "grpcOptions: { 'grpc.ssl_target_name_override': 'etcd0.localhost' }",
             ),
             ("({ ca: rootCertificate })", "({ ca: rootCertificate, cert: tlsCert, key: tlsKey })"),
         ):
             assert before in text
             text = text.replace(before, after)
         helpers.write_text(text, encoding="utf-8")
-        if not (self._directory / "node_modules").exists():
-            _run(self._directory, "npm", "install", "--ignore-scripts", "--no-audit", "--no-fund")
+        # The version of mocha in the suite's lock file does not start on Node.js 26.
+        _run(self._directory, "npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", "--save-dev", "mocha@12")
         _run(self._directory, "npx", "tsc")
         certificates = self._directory / "src" / "test" / "certs"
         key, own, ca = (
@@ -72,9 +76,10 @@ class NodeSuite:
         self.tls.write_bytes(b"".join(each.read_bytes() for each in (key, own, ca)))
 
     def failed(self, address: str) -> set[str]:
-        """The full names of the tests that fail."""
+        """Run the tests that need no password, and return the full names of those that fail."""
         environment = {**os.environ, "ETCD_ADDR": address, "ETCD_VERSION": "3.4.23"}
-        told = _run(self._directory, "npx", "mocha", "--reporter", "json", environment=environment, may_fail=True)
+        command = ("npx", "mocha", "--reporter", "json", "--grep", NODE_PASSWORD_TESTS, "--invert")
+        told = _run(self._directory, *command, environment=environment, may_fail=True)
         result = json.loads(told[told.index("{") :])
         assert result["stats"]["passes"] > 100, told[-3000:]
         return {each["fullTitle"] for each in result["failures"]}

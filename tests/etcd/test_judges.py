@@ -171,9 +171,10 @@ def answers(port: int, tls: ssl.SSLContext) -> None:
 async def test_node_etcd_client_test_suite_passes_as_on_real_etcd_except_for_auth(tmp_path: Path) -> None:
     clone = os.environ.get("NODE_ETCD3")
     if clone is None or shutil.which("npx") is None:
-        pytest.skip("its package has no tests: clone https://github.com/microsoft/etcd3, and name that in NODE_ETCD3")
+        pytest.skip("set NODE_ETCD3 to a clone of https://github.com/microsoft/etcd3 at the tag v1.1.2")
     suite = NodeSuite(Path(clone), tmp_path)
     tls = ssl.create_default_context(cafile=suite.tls)
+    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the suite's certificate has no authority key identifier
     tls.load_cert_chain(suite.tls)
     tls.check_hostname = False
     async with started(EtcdCluster(tmp_path, 1, options=("--etcd-tls", str(suite.tls)))) as cluster:
@@ -186,8 +187,7 @@ async def test_node_etcd_client_test_suite_passes_as_on_real_etcd_except_for_aut
         theirs = suite.failed(f"127.0.0.1:{etcd.port}")
     finally:
         etcd.close()
-    alone = ours - theirs
-    assert {each for each in alone if "roles and auth" not in each and "(#114)" not in each} == set()
+    assert ours - theirs == set()
 
 
 @needs_etcdctl
