@@ -141,7 +141,7 @@ class Measurement(NamedTuple):
 
 
 class _Shortage(NamedTuple):
-    """The bounds of one period of low memory, within which clients may replace the data that they have deleted.
+    """The limits up to which a leader that is low on memory accepts writes that replace deleted data.
 
     Attributes:
         demand_bytes_max: Such writes are allowed while the process size plus the reserve is at most this value.
@@ -173,7 +173,7 @@ class _ObjectGrowth:
         return self._rise_bytes - self._own_bytes
 
     def update(self, objects: int, *, is_settled: bool) -> None:
-        """Update the estimated growth of the state from the number of Python objects that the process now has.
+        """Estimate how much memory the state has gained, given the number of Python objects in the process.
 
         Args:
             is_settled: False if a temporary copy of the state may exist, in which case a rise is ignored.
