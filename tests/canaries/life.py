@@ -53,6 +53,14 @@ LIFE = (
         judges=("9", "lists follow the log"),
     ),
     Canary(
+        name="A restarted member ignores the configurations in its log",
+        module="copycat.raft.server.storage.directory",
+        before="if index > first.index:",
+        after="if False:",
+        danger="the member counts the majorities of an earlier configuration, so that two members may lead",
+        judges=("a newer configuration in the log is not in use",),
+    ),
+    Canary(
         name="Members without a vote are counted",
         module="copycat.raft.core.raft",
         before="self.voters = membership.voters",

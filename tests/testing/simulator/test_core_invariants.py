@@ -316,9 +316,22 @@ def test_checker_detects_a_mismatch_between_the_log_and_the_active_configuration
         watch.check(raft, [])
 
     watch, raft = MembershipChecker(ClusterChecker()), follower().raft
-    held = replace(configure(raft, "ab"), kind=BlockKind.INITIALIZE, first_index=3, term=raft.log.term_at(3) or 0)
+    term, chain = raft.log.term_and_checksum_at(3)
+    held = replace(configure(raft, "ab"), kind=BlockKind.INITIALIZE, first_index=3, term=term, chain=chain)
     with pytest.raises(InvariantError, match="9: a newer configuration in the log is not in use"):
         watch.check(raft, [held])
+
+
+@pytest.mark.parametrize("skipped_count", [1, 1000])
+def test_checker_does_not_take_a_skip_block_for_a_lost_configuration(skipped_count) -> None:
+    watch, raft = MembershipChecker(ClusterChecker()), follower().raft
+    log = raft.log
+    lost = replace(configure(raft, "ab"), kind=BlockKind.INITIALIZE, chain=log.last_checksum ^ 1)
+    log.append(lost.first_index, skipped_count, lost.term, log.last_checksum, 0)
+
+    watch.check(raft, [lost])
+
+    assert [*watch.configurations.values()] == [lost.body]
 
 
 def test_checker_detects_concurrent_or_premature_membership_changes() -> None:
