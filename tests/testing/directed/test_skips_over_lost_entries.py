@@ -45,9 +45,9 @@ def test_joining_member_gets_no_entries_before_the_configuration_that_adds_it_is
     simulate(scenario, members=1)
 
 
-@pytest.mark.parametrize("skipped_count", [1, 2, 3, 1000])
-def test_member_that_holds_the_lost_entries_replaces_them_with_the_skip_block(skipped_count):
-    """A member that is being removed receives entries before they are durable on the member that remains."""
+@pytest.mark.parametrize(("skipped_count", "hint"), [(1, 2), (2, 3), (3, 4), (1000, 4)])
+def test_follower_that_holds_the_lost_entries_replaces_them_with_the_skip_block(skipped_count, hint):
+    """Only a member that is being removed can be such a follower."""
     kept = blocks_of(1, 1)
     lost = blocks_of(1, 1, after=kept)
     skip = replace(lost[0], count=skipped_count, kind=BlockKind.SKIP, chain=kept[-1].chain, body=b"")
@@ -55,8 +55,7 @@ def test_member_that_holds_the_lost_entries_replaces_them_with_the_skip_block(sk
     member = Member([*kept, *lost], term=2)
 
     (response,) = answers(member.receive("b", append_to([*kept, skip], [first_of_term], term=2)))
-    assert not response.accepted
-    assert response.hint_index <= lost[-1].last_index
+    assert (response.accepted, response.hint_index) == (False, hint)  # before the end of the SKIP block
 
     assert Truncate(kept[-1].last_index) in member.receive("b", append_to(kept, [skip, first_of_term], term=2))
     assert member.raft.log.term_and_checksum_at(first_of_term.last_index) == (2, first_of_term.chain)

@@ -61,22 +61,23 @@ def test_member_restarts_after_a_snapshot_has_replaced_its_longer_log(monkeypatc
     simulate(scenario, 5, seed=1, storage={"snapshot_log_size": 2048})
 
 
-def restart_after_snapshot(snapshot_term):
+def restart_after_snapshot(snapshot_term, *, has_other_checksum=False):
     """Acknowledge five entries, receive a snapshot of index 3, and restart with nothing after that snapshot."""
     blocks = blocks_of(1, 2, 2, 2, 2)
     member = Member(blocks, term=4)
     member.follow("b")
     acknowledged = AcknowledgedState(match_index=5)
-    snapshot = SnapshotId(index=3, term=snapshot_term, chain=blocks[2].chain, time=0, size=40)
+    chain = blocks[1 if has_other_checksum else 2].chain  # a SKIP block keeps the checksum of the block before it
+    snapshot = SnapshotId(index=3, term=snapshot_term, chain=chain, time=0, size=40)
     acknowledged.record_effects(member.raft, member.receive("b", install_chunk(0, term=4, snapshot=snapshot)))
     acknowledged.record_effects(member.raft, member.step(SnapshotReceived(snapshot, ABC)))
     acknowledged.check(Member(blocks[:3], term=4).raft)
     return acknowledged
 
 
-@pytest.mark.parametrize("snapshot_term", [1, 3])
-def test_conflicting_snapshot_excuses_only_the_entries_after_it(snapshot_term):
-    acknowledged = restart_after_snapshot(snapshot_term)
+@pytest.mark.parametrize(("snapshot_term", "has_other_checksum"), [(1, False), (3, False), (2, True)])
+def test_conflicting_snapshot_excuses_only_the_entries_after_it(snapshot_term, has_other_checksum):
+    acknowledged = restart_after_snapshot(snapshot_term, has_other_checksum=has_other_checksum)
 
     with pytest.raises(InvariantError, match="7: durable entries were lost"):
         acknowledged.check(Member(blocks_of(1, 2), term=4).raft)
