@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cache
 from statistics import median
 
 from tests.canaries.canary import Canary
@@ -45,12 +46,18 @@ def summarize_searches(canary: Canary, starts: int) -> CanarySummary:
                 spent += f", of which {finding.skipped_seeds} failed for other reasons"
             raise SearchError(f"{canary.name}: not found, in {spent}. It means that {canary.danger}")
         for seed in [*finding.skipped_seeds, finding.seed]:
-            search(None, seed, seeds=1, simulation=canary.simulation)  # raises if the seed fails without the canary
+            _require_pass_without_canary(canary.simulation, seed)
     return CanarySummary(
         found_by=", ".join(_detecting_checks(findings, canary)),
         seeds=f"{median(finding.seeds for finding in findings):.0f}",
         seconds=f"{median(finding.cpu_seconds for finding in findings):.1f}",
     )
+
+
+@cache  # the first few seeds of a search find most canaries
+def _require_pass_without_canary(simulation: str, seed: int) -> None:
+    """Run a seed on the unmodified product, and raise SearchError if it fails."""
+    search(None, seed, seeds=1, simulation=simulation)
 
 
 def _detecting_checks(findings: Iterable[Finding], canary: Canary) -> list[str]:

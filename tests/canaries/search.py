@@ -24,8 +24,7 @@ from tests.canaries.registry import by_name
 SECONDS = 20.0
 """Of faults in a seed. Short ones, and more of them, find more in the same time."""
 SEEDS_MAX = 200
-CPU_SECONDS_MAX = 800.0
-"""The budget of one search: it must find the canary within both. A seed takes a few seconds."""
+"""The budget of one search. It counts seeds instead of time, so that the result is the same on every machine."""
 SEED_TIMEOUT_SECONDS = 600.0
 """The real time after which a seed counts as hung. The search then prints its stack, and fails."""
 
@@ -86,18 +85,11 @@ class SearchError(Exception):
     """The search itself went wrong, or what failed was not what had to."""
 
 
-def search(
-    canary: Canary | None,
-    first: int,
-    *,
-    seeds: int = SEEDS_MAX,
-    cpu_seconds: float = CPU_SECONDS_MAX,
-    simulation: str = "cluster",
-) -> Finding:
+def search(canary: Canary | None, first: int, *, seeds: int = SEEDS_MAX, simulation: str = "cluster") -> Finding:
     """Try the seeds from `first` on; None: of this simulation, without any mistake. Raises SearchError."""
     name, simulation = (canary.name, canary.simulation) if canary is not None else ("", simulation)
     child = subprocess.run(
-        [sys.executable, "-m", "tests.canaries.search", name, simulation, str(first), str(seeds), str(cpu_seconds)],
+        [sys.executable, "-m", "tests.canaries.search", name, simulation, str(first), str(seeds)],
         cwd=SOURCE.parent,
         env={**os.environ, "PYTHONPATH": f"{SOURCE}{os.pathsep}{SOURCE.parent}"},
         capture_output=True,
@@ -123,7 +115,7 @@ def _speaks(judge: str, problem: str) -> bool:
     return bool(re.search(rf"(?<![\w.]){judge}: ", problem)) if judge.isdecimal() else judge in problem
 
 
-def _look(canary: Canary | None, simulation: str, first: int, seeds: int, cpu_seconds: float) -> Finding:
+def _look(canary: Canary | None, simulation: str, first: int, seeds: int) -> Finding:
     if canary is not None:
         inject(canary)
     run = _runner(simulation)  # only now: with the canary in it
@@ -132,7 +124,7 @@ def _look(canary: Canary | None, simulation: str, first: int, seeds: int, cpu_se
     started = time.process_time()
     tried = 0
     skipped = []
-    while tried < seeds and time.process_time() - started < cpu_seconds:
+    while tried < seeds:
         print(f"seed {first + tried}", file=sys.stderr, flush=True)  # shown only if the search fails
         faulthandler.dump_traceback_later(SEED_TIMEOUT_SECONDS, exit=True)
         report = run(first + tried)
@@ -169,9 +161,9 @@ def _run_alone(draw: str, seed: int) -> Any:
 
 
 def _main() -> int:
-    name, simulation, first, seeds, cpu_seconds = sys.argv[1:]
+    name, simulation, first, seeds = sys.argv[1:]
     try:
-        finding = _look(by_name(name) if name else None, simulation, int(first), int(seeds), float(cpu_seconds))
+        finding = _look(by_name(name) if name else None, simulation, int(first), int(seeds))
     except SearchError as error:
         print(error, file=sys.stderr)
         return 1
