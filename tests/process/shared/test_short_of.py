@@ -252,7 +252,8 @@ class Trial:
         assert self.needy.status == 0
         said, error = "\n".join(self.needy.said) + self._log(), self._shortage.error
         # A busy host stalls the process whether or not a call fails, so a warning about a stall has no cause to name.
-        logged = [line for line in self._log().splitlines() if not any(each in line for each in STALL_WARNINGS)]
+        stalls = (*STALL_WARNINGS, " ms to be applied: ", "no command was applied for ")
+        logged = [line for line in self._log().splitlines() if not any(each in line for each in stalls)]
         has_noticed = "failed" in said or logged or not self._has_served
         if self._is_strict and has_noticed:
             reasons = [os.strerror(getattr(errno, error)), *REASONS.get(error, ())]
