@@ -1,4 +1,4 @@
-"""Tests of a sole member whose SKIP block takes the indices and the term of entries that it lost in a crash."""
+"""Tests that logs do not diverge when a SKIP block reuses the indices and the term of entries lost in a crash."""
 
 import asyncio
 from copy import replace
@@ -47,7 +47,7 @@ def test_joining_member_gets_no_entries_before_the_configuration_that_adds_it_is
 
 @pytest.mark.parametrize(("skipped_count", "hint"), [(1, 2), (2, 3), (3, 4), (1000, 4)])
 def test_follower_that_holds_the_lost_entries_replaces_them_with_the_skip_block(skipped_count, hint):
-    """Only a member that is being removed can be such a follower."""
+    """In a real cluster, this happens only to a member whose removal leaves the leader as the sole member."""
     kept = blocks_of(1, 1)
     lost = blocks_of(1, 1, after=kept)
     skip = replace(lost[0], count=skipped_count, kind=BlockKind.SKIP, chain=kept[-1].chain, body=b"")

@@ -141,10 +141,12 @@ class Measurement(NamedTuple):
 
 
 class _Shortage(NamedTuple):
-    """The limits up to which a leader that is low on memory accepts writes that replace deleted data.
+    """Limits on the writes that a leader still accepts while it is low on memory.
+
+    Such a leader refuses to let the data grow, but clients may reuse the memory that they free by deleting data.
 
     Attributes:
-        demand_bytes_max: Such writes are allowed while the process size plus the reserve is at most this value.
+        demand_bytes_max: Memory may be reused while the process size plus the reserve is at most this value.
         live_bytes: The estimated memory of the data when its size was first measured in this shortage.
         data_bytes_min: The smallest encoded size that the data has had in this shortage.
     """

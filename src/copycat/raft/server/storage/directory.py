@@ -471,7 +471,11 @@ class Directory:
         )
 
     def _may_skip_indices(self, memberships: list[Membership]) -> bool:
-        """Return whether this member is alone in its latest configuration, and every later member knows SKIP blocks."""
+        """Return whether this member may append SKIP blocks to its log at startup.
+
+        It must be the only member of its cluster. The feature level must also be that of release 1.0 or higher, which
+        keeps out older releases that cannot apply such blocks.
+        """
         level = self._stored_feature_levels.in_force.get(CORE_LEVEL_NAME, Level.FIRST)
         is_alone = not self.has_peers and [*memberships[-1].members] == [self._member.id]
         return is_alone and level >= Level.RELEASE_1_0
