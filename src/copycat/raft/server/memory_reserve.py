@@ -175,7 +175,7 @@ class _ObjectGrowth:
         return self._rise_bytes - self._own_bytes
 
     def update(self, objects: int, *, is_settled: bool) -> None:
-        """Estimate how much memory the state has gained, given the number of Python objects in the process.
+        """Update the estimate in `grown_bytes` from `objects`, the current number of objects in the process.
 
         Args:
             is_settled: False if a temporary copy of the state may exist, in which case a rise is ignored.
