@@ -137,6 +137,7 @@ async def test_writes_benchmark_compares_two_checkouts(only: str, row: str, tmp_
     assert report["ratios"][0]["median"] > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("row", ["calls, add", "peers, lock and unlock, 1"])
 async def test_regressions_benchmark_compares_two_checkouts(row: str, tmp_path: Path) -> None:
     report = await run(regressions.BENCHMARK, tiny(tmp_path, other_checkout=ROOT, only=row), lambda _: None)
@@ -150,6 +151,7 @@ async def test_takeover_benchmark_writes_again_after_it_kills_the_keeper(tmp_pat
     assert [result["seconds"] > 0 for result in report["results"]] == [True]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("only", ["live keys", "sessions", "serializable"])
 async def test_ratios_benchmark_measures_throughput_of_the_selected_cases(only: str, tmp_path: Path) -> None:
     report = await run(ratios.BENCHMARK, tiny(tmp_path, only=only), lambda _: None)

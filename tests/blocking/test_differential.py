@@ -25,7 +25,7 @@ def test_every_reason_to_omit_a_method_names_an_existing_method() -> None:
     assert [pattern for pattern in UNCOVERED if not any(re.fullmatch(pattern, each) for each in public)] == []
 
 
-@pytest.mark.nightly_after(6)
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_generated_calls_have_same_results_data_and_lifetimes_in_every_form(seed: int) -> None:

@@ -33,13 +33,13 @@ def holds(patched: str, place: str, *parts: str) -> None:
     assert "Traceback" not in done.stderr, done.stderr
 
 
-@pytest.mark.nightly_after(1)
-@pytest.mark.long
-@pytest.mark.parametrize("patched", ["first", pytest.param("later", marks=pytest.mark.long)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("patched", ["first", "later"])
 def test_greenlets_can_serve_a_directory_and_then_use_its_keeper_process(patched: str, tmp_path: Path) -> None:
     holds(patched, f"copycat://{tmp_path}", *ALL, *OF_LINUX, "kept", "polling", *OF_LINUX, "waiting")
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("patched", "parts"), [("first", ALL), ("later", ALL), ("sockets", ("counting", "busy"))])
 def test_greenlets_connect_to_server_by_hostname_over_tls(patched: str, parts: tuple[str, ...], tmp_path: Path) -> None:
@@ -129,6 +129,7 @@ def running(folder: Path, text: str, *arguments: str, files: tuple[int, ...] = (
     assert (it.returncode, said.count("Traceback")) == (0, fork_hook_errors), said
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("more", [(), ("--preload",)], ids=["as usual", "preloaded"])
 def test_gunicorn_gevent_worker_serves_requests_while_other_requests_block(
@@ -162,8 +163,7 @@ def test_gunicorn_gevent_worker_serves_requests_while_other_requests_block(
             assert sorted(all_.map(ask, range(10))) == list(range(1, 11))
 
 
-@pytest.mark.nightly_after(1)
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.parametrize("cause", ["SIGTERM", "SIGHUP", "--max-requests"])
 def test_gunicorn_gevent_worker_finishes_its_jobs_before_it_exits(cause: str, tmp_path: Path) -> None:
     def wait_for_both_jobs(event: str) -> None:
@@ -229,6 +229,7 @@ began.wait()
 """
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize(("job", "attempts"), [("polls", [0]), ("waits", [0]), ("finishes", []), ("hangs", None)])
 def test_exit_interrupts_only_a_job_that_asks_and_waits_for_no_job_for_ever(job, attempts, tmp_path: Path) -> None:

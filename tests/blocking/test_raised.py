@@ -132,7 +132,7 @@ CALLBACKS: dict[str, Place] = {
 }
 
 
-@pytest.mark.nightly_after(49)
+@pytest.mark.nightly_after(17)
 @pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLBACKS)
@@ -197,7 +197,7 @@ CALLERS: dict[str, Callable[[blocking.Copycat, RaisesOnce], object]] = {
 }
 
 
-@pytest.mark.nightly_after(79)
+@pytest.mark.nightly_after(27)
 @pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLERS)

@@ -63,7 +63,7 @@ def hold_together_shortly(lock: DistributedLock) -> None:
         pass
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("take", [DistributedLock.lock, hold_shortly, hold_together_shortly])
 def test_ctrl_c_at_any_line_of_acquisition_leaves_lock_free(
@@ -87,8 +87,7 @@ def _raise_soft_time_limit() -> None:
     raise SoftTimeLimitError
 
 
-@pytest.mark.nightly_after(1)
-@pytest.mark.long
+@pytest.mark.nightly
 def test_signal_handler_exception_in_election_run_releases_leadership_and_propagates(cc: blocking.Copycat) -> None:
     first, second = (cc.create("election", DistributedLeaderElection) for _ in range(2))
 
@@ -108,6 +107,7 @@ def _is_before_first_line_of_exit(error: BaseException) -> bool:
     return (interrupted_frame.name, interrupted_frame.line) == ("__exit__", "try:")
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 def test_keeping_reference_to_interrupt_exception_does_not_keep_lock_held(cc: blocking.Copycat) -> None:
     """One exception is allowed: an interrupt before the first line of `__exit__` keeps the lock until it is dropped."""
@@ -128,6 +128,7 @@ def test_keeping_reference_to_interrupt_exception_does_not_keep_lock_held(cc: bl
     assert line > 30
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 def test_ctrl_c_at_any_line_of_join_leaves_no_stale_group_member(cc: blocking.Copycat) -> None:
     workers = cc.create("workers", DistributedGroup[str])

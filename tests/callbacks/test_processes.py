@@ -68,7 +68,7 @@ class Members:
         return len(copies) == 9 and all(each == copies[0] for each in copies) and len(copies[0]) > 5
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("apis", [(ASYNCIO, BLOCKING, ASYNCIO), 3 * (ASYNCIO,), 3 * (BLOCKING,)], ids="+".join)
 def test_copies_end_equal_and_each_request_gets_its_reply_or_an_error(tmp_path, apis):
     members = Members(tmp_path, apis)

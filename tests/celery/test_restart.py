@@ -136,6 +136,7 @@ def application(settings: dict[str, Any]) -> Any:
     return app
 
 
+@pytest.mark.nightly
 def test_calls_outside_worker_fail_during_server_restart_and_work_afterwards(
     server: Server, redis_server: RedisServer
 ) -> None:
@@ -181,6 +182,7 @@ def test_calls_outside_worker_fail_during_server_restart_and_work_afterwards(
         connection.release()
 
 
+@pytest.mark.nightly
 def test_calls_in_worker_block_through_server_restart_and_match_redis(
     server: Server, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,6 +230,7 @@ def test_worker_shutdown_calls_fail_fast_during_outage(server: Server, monkeypat
             server.start()
 
 
+@pytest.mark.nightly
 def test_workers_of_every_pool_type_and_beat_resume_after_server_restart(server: Server, tmp_path: Path) -> None:
     settings = {
         "broker_url": server.url,

@@ -107,7 +107,7 @@ def test_results_expire_as_they_do_on_redis(urls):
         calls.disconnect(backend)
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.process
 def test_backend_calls_across_server_restart_match_uninterrupted_redis(urls, tmp_path):
     """With Redis, only writes wait for the server. With Copycat, every call does."""

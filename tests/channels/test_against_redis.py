@@ -339,6 +339,7 @@ async def send_by_every_route(both, message, channels=ROUTES):
         await both.check("drain", 0, channel)
 
 
+@pytest.mark.nightly_after(8)
 @pytest.mark.long
 @pytest.mark.parametrize("name", VALUES | LARGE | REFUSED)
 async def test_message_values_are_converted_or_rejected_as_on_redis(compare, name):
@@ -482,7 +483,7 @@ async def until_it_succeeds(call, *arguments):
         await asyncio.sleep(0.05)
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.process
 async def test_layer_keeps_messages_groups_and_pending_receives_across_server_restart(compare, redis_server, server):
     both = await compare(server.url, socket_timeout=2)

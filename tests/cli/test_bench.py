@@ -103,9 +103,8 @@ def test_results_are_formatted_as_a_markdown_table() -> None:
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.process
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_short_run_measures_every_case() -> None:
     flags = ("--rounds", "1", "--seconds", "0.1", "--clients", "1", "--in-flight", "16")
     done = copycat("bench", "--json", *flags)

@@ -80,7 +80,7 @@ def through_pipe(place: Path, work: Callable[[str], Any]) -> tuple[Any, bytes]:
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("command", WRITING)
 def test_output_path_may_be_stdout_a_pipe_or_a_symlink(command: str, folder: Path) -> None:
     line, begins = WRITING[command], BEGINNINGS[command]

@@ -32,6 +32,7 @@ class Second(StateMachine, name="test.diary", version=2, upgrades=1):
     def erase(self) -> None: ...
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.posix
 @pytest.mark.parametrize("name", ["lock", "resources"])

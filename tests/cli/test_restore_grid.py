@@ -221,6 +221,7 @@ def type_command(text):
     return main(text.replace(" :", f" {__name__}:").split())
 
 
+@pytest.mark.nightly_after(5)
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=[pytest.mark.nightly] if each.is_script else []) for name, each in PROGRAMS.items()],

@@ -287,7 +287,7 @@ def test_simulate_exits_with_1_if_a_seed_exceeds_the_timeout(
 TEXT = "copycat-simulation/1\nseed 5\nseconds 3\n\n       1 kill members=a,b,c until 2\n"
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_simulate_runs_a_script_file_and_reports_its_trace(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)

@@ -16,7 +16,7 @@ QUICK = {"no_leader", "low_space", "wrong_clock", "no_snapshot"}
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(4)
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in DRILLS]
 )

@@ -105,6 +105,7 @@ def documented_commands() -> Iterator[str]:
         yield from lines
 
 
+@pytest.mark.nightly
 def test_documented_commands_restore_onto_used_and_new_volumes(tmp_path: Path) -> None:
     cluster = LocalStatefulSet(tmp_path)
     members = ",".join(cluster.environments)

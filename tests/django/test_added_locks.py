@@ -290,7 +290,7 @@ def run_faults(folder, count, pauses):
     return events.count(b"("), events.count(b"!"), events.replace(b"!", b"").count(b"((")
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.process
 @pytest.mark.posix
 def test_lock_never_has_two_holders_through_stalls_and_kills(tmp_path):

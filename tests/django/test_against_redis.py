@@ -232,6 +232,7 @@ class Tally:
         assert not self.others
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "name"),
@@ -450,7 +451,7 @@ def call_in_an_outage(name: str) -> Call:
     return Call(name, () if name.endswith("clear") else (first, *IN_AN_OUTAGE[name][0]))
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_calls_across_server_restart_raise_like_redis_or_leave_no_stale_value(tmp_path, redis_server, runner):
     pauses = Backoff(0.02)
     with Server(tmp_path) as server, session_settings(redis_server.url(), server.url, 3):

@@ -81,6 +81,7 @@ print(*(outcomes.get(timeout=20) for _ in range(4)))
 """
 
 
+@pytest.mark.nightly_after(7)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("api", "kind", "handling"),

@@ -78,7 +78,7 @@ def etcd(tmp_path: Path) -> Iterator[Etcd]:
         server.close()
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(3))
 def test_gateway_responses_match_real_etcd_for_random_requests_and_watches(etcd: Etcd, seed: int) -> None:
     random = Random(seed)

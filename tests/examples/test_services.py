@@ -125,7 +125,7 @@ def test_example_services_survive_rolling_upgrade_in_simulation(seed: int) -> No
     simulate(scenario, releases=dict.fromkeys("abc", first), seed=seed, quiet_ms=round(QUIET_S * 1000))
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 async def test_example_services_survive_rolling_upgrade_on_real_servers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

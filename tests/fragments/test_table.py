@@ -82,6 +82,7 @@ def test_page_warns_of_each_fault_that_its_fragment_is_spared():
             assert sentence in text, key
 
 
+@pytest.mark.nightly_after(24)
 @pytest.mark.long
 @pytest.mark.parametrize("key", SIMULATED)
 def test_fragment_keeps_its_invariant_beside_other_clients(key):
@@ -89,7 +90,7 @@ def test_fragment_keeps_its_invariant_beside_other_clients(key):
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(145)  # about two faults for each fragment
+@pytest.mark.nightly_after(73)  # about one fault for each fragment
 @pytest.mark.parametrize(("key", "fault"), CELLS)
 def test_fragment_keeps_its_invariant_under_fault(key, fault):
     inject_at_steps(key, FRAGMENTS[key].text, fault, STEPS_IN_CI)

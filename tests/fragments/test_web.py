@@ -78,7 +78,7 @@ def with_carrier(source, release):
     return f"RELEASE = {release}{CARRIER}{source}"
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", SITES)
 def test_site_of_the_guide_ships_every_order_through_kills_and_a_deployment(name, home, start):
     for package in ("django", "fastapi", "flask", "gunicorn", "uvicorn"):

@@ -20,6 +20,7 @@ def _slow_names() -> Iterator[None]:
         yield
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 async def test_client_is_served_and_keeps_its_lock_in_each_network_condition(tls: bool, tmp_path: Path) -> None:
     places = {name: tmp_path / str(number) for number, name in enumerate(SITUATIONS)}
@@ -29,6 +30,7 @@ async def test_client_is_served_and_keeps_its_lock_in_each_network_condition(tls
     assert [name for name, seconds in zip(SITUATIONS, took, strict=True) if seconds < SITUATIONS[name].least] == []
 
 
+@pytest.mark.nightly
 async def test_plain_socket_baseline_is_slowed_by_same_network_conditions() -> None:
     took = await asyncio.gather(*map(by_socket, SITUATIONS.values()))
     assert [name for name, seconds in zip(SITUATIONS, took, strict=True) if seconds < SITUATIONS[name].least] == []

@@ -40,7 +40,7 @@ def import_data(site):
     return site.run(f"{documented(EXPORTS, 'copycat import users')} {RESOURCES}")
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 def test_backup_and_restore(site):
     fill(site)
     if site.way == "one process":
@@ -61,7 +61,7 @@ def test_backup_and_restore(site):
     assert not site.is_map_durable()
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 def test_export_and_import(site):
     fill(site)
     export_and_lose_data(site)
@@ -73,7 +73,7 @@ def test_export_and_import(site):
     assert not site.is_map_durable()
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 def test_upgrade_and_going_back(site):
     old = released(PREVIOUS_COMMIT)
     fill(site, old)
@@ -103,7 +103,7 @@ def test_going_back_with_an_export(site):
     site.check()
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly
 def test_freeing_space_after_a_restart_at_a_full_quota(site):
     fill(site)
     site.write("x" * 900)

@@ -10,6 +10,7 @@ from tests.support.repository import ROOT
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("interruption", "rounds"),
     [

@@ -34,6 +34,7 @@ def test_sample_has_each_row_and_each_interruption():
     assert {case.interruption for case in sample()} == set(INTERRUPTIONS)
 
 
+@pytest.mark.nightly_after(8)
 @pytest.mark.parametrize("interruption", INTERRUPTIONS, ids=str)
 def test_sample_of_the_steps(interruption):
     assert_good(run([case for case in sample() if case.interruption is interruption]))

@@ -171,6 +171,7 @@ def test_request_during_the_switch_keeps_its_session_key():
     assert store.session_key == "restored-session"
 
 
+@pytest.mark.nightly
 def test_celery_worker_runs_the_tasks_of_the_new_cluster(server, tmp_path):
     options = {"open": OPEN, "socket_timeout": 20}
     settings = {

@@ -96,6 +96,7 @@ def find_outcomes(futures):
     return {name: describe(each.exception()) if each.done() else "waits" for name, each in futures.items()}
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("is_first_use", [False, True])
 def test_only_calls_without_a_timeout_of_the_user_wait_for_a_takeover(server, tmp_path, monkeypatch, is_first_use):
     patient = make_calls(tmp_path)

@@ -40,6 +40,7 @@ ENDS = {
 }
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("end", ENDS)
 def test_lock_is_released_immediately_when_program_exits(end: str, tmp_path: Path) -> None:
@@ -95,6 +96,7 @@ sys.stdin.readline()
 """
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("way", ["run", "hold"])
 def test_exiting_worker_finishes_its_work_before_next_worker_starts(way: str, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from tests.support.waiting import block_until
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
+@pytest.mark.nightly
 def test_short_chaos_run_passes_and_writes_history_verdict_and_timeline(tmp_path: Path) -> None:
     out = tmp_path / "out"
 

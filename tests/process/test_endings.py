@@ -40,6 +40,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("mode", ["threads", pytest.param("gevent", marks=(NEEDS_GEVENT, pytest.mark.nightly))])
 @pytest.mark.parametrize("ending", [pytest.param(name, marks=mark) for name, mark in ENDINGS.items()])
 def test_repeated_ending_leaves_nothing_behind(ending: str, mode: str, tmp_path: Path) -> None:

@@ -57,6 +57,7 @@ async def wander(clients: list[Copycat], done: asyncio.Event) -> None:
             pass
 
 
+@pytest.mark.nightly
 async def test_topic_messages_arrive_once_and_in_order_across_failovers(
     tmp_path: Path,
 ) -> None:

@@ -63,6 +63,7 @@ def test_lock_timeouts_work_when_time_is_frozen_after_open(library: str, tmp_pat
     assert run(FREEZE[library] + OPEN + "frozen.start()" + USE, tmp_path) == ["True", "False"]
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 def test_lock_timeouts_work_when_time_is_frozen_before_import(loop: str, tmp_path: Path) -> None:

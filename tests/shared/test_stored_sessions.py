@@ -41,8 +41,7 @@ def check_locked(folder, expected):
     run(folder, USE + f"assert lock.is_locked() is {expected}; os._exit(0)")
 
 
-@pytest.mark.nightly_after(1)
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("program", [USE + "cc.close()", USE, ASYNC_USE.format("")], ids=["close", "exit", "asyncio"])
 def test_short_run_outlasts_a_killed_holder(tmp_path, program):
     kill_holder(tmp_path, "session_timeout=3")
@@ -50,7 +49,7 @@ def test_short_run_outlasts_a_killed_holder(tmp_path, program):
     check_locked(tmp_path, False)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_item_of_a_shared_directory_returns_without_a_valid_last_will_as_after_a_reboot(tmp_path):
     start = OPEN.format("shared=True, session_timeout=3") + "mail = cc.create('mail', blocking.DistributedQueue)\n"
     run(tmp_path, start + "mail.put(7)\nwith mail.take(): os._exit(0)")
@@ -59,7 +58,7 @@ def test_item_of_a_shared_directory_returns_without_a_valid_last_will_as_after_a
     run(tmp_path, start + "assert mail.size() == 1")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_other_and_interrupted_programs_do_not_wait_and_end_no_session(tmp_path):
     kill_holder(tmp_path, "session_timeout=30")
     run(tmp_path, "blocking.open('data').create('other', blocking.DistributedLock)")
@@ -127,7 +126,7 @@ asyncio.run(main())
 }
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", TWO_COPYCATS)
 def test_short_run_with_two_copycats_outlasts_a_killed_holder(tmp_path, name):
     kill_holder(tmp_path, "session_timeout=3")  # it leaves no last will, as after a reboot
@@ -135,7 +134,7 @@ def test_short_run_with_two_copycats_outlasts_a_killed_holder(tmp_path, name):
     check_locked(tmp_path, False)
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("name", SUPERVISORS)
 def test_short_run_of_a_supervisor_outlasts_a_killed_holder(tmp_path, name, is_shared):

@@ -29,7 +29,7 @@ def package() -> griffe.Module:
     return loaded
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_api_docs_list_constructor_options_with_their_descriptions(package: griffe.Module) -> None:
     construct = package["replica.CopycatReplica.__init__"]
 

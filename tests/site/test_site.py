@@ -37,9 +37,9 @@ def test_pipes_are_unescaped_only_in_the_code_of_tables() -> None:
     assert text == outside_tables + r"| `int | None` \| `A|B|C` | works |"
 
 
+@pytest.mark.nightly
 @needs_site
 @needs_browser
-@pytest.mark.long
 def test_first_example_of_a_resource_has_a_tab_for_each_api() -> None:
     visible_code = """return [...document.querySelectorAll(".tabbed-block")]
         .filter(each => each.offsetHeight).map(each => each.textContent)"""

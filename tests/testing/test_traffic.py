@@ -42,7 +42,7 @@ def test_backlog_from_an_outage_drains_in_a_script():
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("members", [3, 1])
 @pytest.mark.parametrize("burst", BURSTS)
 def test_healthy_cluster_passes_each_burst(burst, members):

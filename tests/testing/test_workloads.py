@@ -27,6 +27,7 @@ KINDS = ("ledger", "value", "lock", "topic", "reads", "watch")
 """Some that make notes of every sort."""
 
 
+@pytest.mark.nightly_after(4)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [*STANDARD_WORKLOADS, *OPTIONAL_WORKLOADS])
 def test_each_check_of_a_workload_examines_something(kind):

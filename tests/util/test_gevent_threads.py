@@ -20,6 +20,7 @@ PROGRAM = Path(__file__).with_name("gevent_threads.py")
 CHECKS = re.findall(r"^def (\w+)\(\)", PROGRAM.read_text(encoding="utf-8"), re.MULTILINE)  # an import would patch
 
 
+@pytest.mark.nightly_after(5)
 @pytest.mark.long
 @pytest.mark.parametrize("check", CHECKS)
 def test_under_gevent(check: str, tmp_path: Path) -> None:

@@ -213,6 +213,7 @@ def set_aside(queue: Any, item: str, why: str = "no such address") -> None:
 # -- actions -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 @both_consoles
 def test_release_is_refused_once_the_holder_has_taken_another_lock(servers: Servers, page: Page, kind: str) -> None:
     client = servers.client("billing")
@@ -288,7 +289,8 @@ def test_ending_a_session_is_refused_until_the_dialog_has_named_all_that_it_hold
     page.confirm("has already ended")
 
 
-@pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.nightly)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["kill", "pause"])
 @both_consoles
 def test_transfer_to_a_lost_member_reports_its_failure(servers: Servers, page: Page, kind: str, fault: str) -> None:
     leader = servers.current_leader()
@@ -315,6 +317,7 @@ def test_transfer_to_a_lost_member_reports_its_failure(servers: Servers, page: P
 # -- old data ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 @both_consoles
 def test_every_panel_shows_the_age_of_its_data_without_a_majority(servers: Servers, page: Page, kind: str) -> None:
     client = servers.client("exited")
@@ -349,6 +352,7 @@ def test_every_panel_shows_the_age_of_its_data_without_a_majority(servers: Serve
         page.browser.wait_for("!document.body.innerText.includes('Old data')")
 
 
+@pytest.mark.nightly
 @both_consoles
 def test_member_that_restarts_alone_says_that_it_shows_only_its_snapshot(
     servers: Servers, page: Page, kind: str
@@ -378,6 +382,7 @@ async def answers(servers: Servers, name: str) -> bool | None:
     return "role" in (await servers.query_statuses())[name] or None
 
 
+@pytest.mark.nightly
 def test_page_of_a_dead_member_shows_the_age_of_every_panel_and_the_runbook(servers: Servers, page: Page) -> None:
     client = servers.client("reporter")
     add_failed_job(client, "nightly-report")
@@ -514,6 +519,7 @@ def test_holders_waiters_jobs_and_sessions_can_be_paged(servers: Servers, page: 
 # -- the page ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_long_names_and_values_fit_and_say_how_to_read_the_rest(servers: Servers, page: Page) -> None:
     client = servers.client(LONG_NAME)
     token = client.create(f"{LONG_NAME}/lock", blocking.DistributedLock).lock()

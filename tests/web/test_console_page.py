@@ -153,6 +153,7 @@ def picture(browser: Browser, name: str) -> None:
         Path(PICTURES, f"{name}.png").write_bytes(taken)
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("theme", ["light", "dark"])
 @pytest.mark.parametrize("width", [375, 1280])
 def test_page_renders_cluster_data_and_escapes_user_content(
@@ -208,6 +209,7 @@ def test_page_shows_a_long_lock_wait_notice_and_linked_runbooks(
     browser.wait_for("/Old data, loaded[^]*had held it/.test($('waits').innerText)")
 
 
+@pytest.mark.nightly
 def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser: Browser) -> None:
     browser.look(width=1280, height=1_000)
     browser.open(f"{site.url}?open=flags")
@@ -239,6 +241,7 @@ def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser:
     assert browser.console_messages() == []
 
 
+@pytest.mark.nightly_after(5)
 @pytest.mark.parametrize("name", [*KINDS, *filter(None, RUNBOOK_OVERRIDES.values()), "exit-status-71"])
 def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browser, name: str) -> None:
     if not browser.run("return typeof showRunbook === 'function'"):
@@ -250,6 +253,7 @@ def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browse
     assert not re.search(r"`|\*\*|\]\(|^\d\. .*\n?\d\. ", text), "Markdown that the page does not know"
 
 
+@pytest.mark.nightly
 def test_runbook_link_works_when_opened_as_a_url(site: Site, browser: Browser) -> None:
     browser.open(site.url)
     # Until this problem has lasted long enough to be reported, the first link is that of the missing member.
@@ -306,6 +310,7 @@ def test_pagination_follows_the_server_page_size_and_backs_out_of_empty_pages(
     assert browser.console_messages() == []
 
 
+@pytest.mark.nightly
 def test_page_shows_connection_loss_and_recovers_when_back_online(site: Site, browser: Browser) -> None:
     browser.open(site.url)
     browser.wait_for(READY)

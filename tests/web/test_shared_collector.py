@@ -102,6 +102,7 @@ def test_serving_process_of_the_previous_release_reports_its_metrics(tmp_path):
         assert scrape(Collector(cc))
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.posix
 @pytest.mark.parametrize("start", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"])
 def test_forked_child_of_the_serving_process_has_metrics(tmp_path, start):

@@ -117,6 +117,7 @@ async def test_member_with_a_full_disk_serves_until_it_misses_an_access_rule_cha
         assert await port.status("cluster/member/list") == 503
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("mode", [None, "watch", "on"])
 async def test_certificate_revocation_is_enforced_by_a_lagging_follower(

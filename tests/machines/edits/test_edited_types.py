@@ -90,6 +90,7 @@ def release(hint, value, **others):
     return load(PROGRAM.format(**dict.fromkeys(NAMES, hint) | others, value=value))
 
 
+@pytest.mark.nightly_after(32)
 @pytest.mark.parametrize("place", NAMES)
 @pytest.mark.parametrize(("before", "after", "value", "outcomes"), EDITS)
 def test_other_annotation_is_refused_or_named_unless_it_is_harmless(before, after, value, outcomes, place, caplog):

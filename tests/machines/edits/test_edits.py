@@ -21,7 +21,7 @@ from tests.machines.members import DivergedError, Members
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(13)
+@pytest.mark.nightly_after(5)
 @pytest.mark.slow
 @pytest.mark.parametrize("spelling", ["typed", "member"])
 @pytest.mark.parametrize("snapshots", [False, True])

@@ -137,7 +137,7 @@ def workers(tmp_path):
     found.kill()
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("way", ["three members", "shared directory"])
 def test_kills_between_versions_1_and_3_change_no_result_and_the_first_backup_restores(tmp_path, workers, way):
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))

@@ -32,6 +32,7 @@ def app(environ, start_response): ...
 """
 
 
+@pytest.mark.nightly
 def test_reload_with_a_harmful_edit_fails_with_advice_and_keeps_the_data(tmp_path):
     pytest.importorskip("gunicorn")
     edit = EDITS["field renamed"]

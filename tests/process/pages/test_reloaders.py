@@ -32,9 +32,7 @@ SERVERS = {
 }
 
 
-@pytest.mark.nightly_after(1)
-@pytest.mark.long
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.process
 @pytest.mark.parametrize("server", SERVERS)
 def test_edited_job_runs_after_reload_and_never_in_reloader_parent(server: str, tmp_path: Path) -> None:

@@ -123,7 +123,7 @@ SURROUNDINGS = {
 }
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("surroundings", SURROUNDINGS)
 async def test_keeper_starts_regardless_of_inherited_process_environment(surroundings: str, tmp_path: Path) -> None:

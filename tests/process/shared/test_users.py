@@ -110,6 +110,7 @@ def start(data: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         yield start
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("maker", [WEB, ROOT, "an administrator"])
 def test_users_in_same_group_take_over_from_each_other_and_release_locks(

@@ -20,6 +20,7 @@ def check_cell(cell: Cell) -> None:
     assert not reasons, f"seed {SEED}: {measurements}"
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("cell", SENSITIVE_CELLS, ids=str)
 def test_client_keeps_up_with_steady_calls(cell: Cell) -> None:

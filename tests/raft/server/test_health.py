@@ -254,7 +254,7 @@ def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(7)
+@pytest.mark.nightly_after(3)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in FAULTS]
 )

@@ -181,7 +181,7 @@ class Cell:
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(9)
+@pytest.mark.nightly_after(3)
 @pytest.mark.parametrize("load_percent", LOAD_PERCENTS)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("trigger", TRIGGERS)

@@ -301,7 +301,7 @@ listens = st.just([LISTEN, ADDED, None])
 runs = st.one_of(*(st.lists(kind, min_size=1, max_size=6) for kind in (puts, good_puts, puts | short_puts, removes)))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.one_of(runs, gets.map(lambda get: [get] * 3), listens.map(lambda row: [row])), max_size=8))
 def test_bulk_map_puts_and_gets_match_individual_operations(batches: list[list[list[Any]]]) -> None:

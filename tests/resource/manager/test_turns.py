@@ -267,6 +267,7 @@ async def with_entries_of_a_session(kind: Any, count: int) -> tuple[Replicas, in
     return replicas, session, others
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("is_lost", [False, True])

@@ -17,7 +17,7 @@ QUICK = {"removed_while_it_asks_for_its_vote"}
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "file", [pytest.param(file, id=file.stem, marks=[pytest.mark.long] * (file.stem not in QUICK)) for file in SCRIPTS]
@@ -46,8 +46,7 @@ def test_at_least_five_saved_scripts_exist() -> None:
     assert len(SCRIPTS) >= 5
 
 
-@pytest.mark.nightly_after(1)
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "seed",
     [

@@ -91,7 +91,7 @@ async def move_to_another_port(cluster: SimulatedCluster, name: str, reach: Call
     return name
 
 
-@pytest.mark.nightly_after(5)
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("machine", ["refuses", "is off for a moment", "is off for long"])
