@@ -12,9 +12,8 @@ from tests.support import forked
 
 COPYCAT = [sys.executable, "-m", "copycat"]
 
-STALL_WARNINGS = ("slow event loop", "event loop free again", "event loop was blocked", "slow disk", "disk fast again")
 LOAD_WARNINGS = (
-    *STALL_WARNINGS,
+    *("slow event loop", "event loop free again", "event loop was blocked", "slow disk", "disk fast again"),
     *("no leader", "leader back", "no contact with the cluster", "in contact with the cluster again"),
 )
 

@@ -40,7 +40,7 @@ from copycat.shared.keeping import KEEPER_ENABLED_ENV_VAR
 from tests.process.shared import short_of
 from tests.process.shared.short_of import ALL, HURRY_SECONDS, TIMEOUT_SECONDS
 from tests.process.shared.support import PATIENCE_SECONDS, shared
-from tests.support.command_line import STALL_WARNINGS
+from tests.support.command_line import LOAD_WARNINGS
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow]
 
@@ -88,6 +88,13 @@ WITH_FILES = ("read", "write")
 AT_ONCE = 4
 SPARE_SECONDS = 2.0
 """An opening whose time is up asks for the reason, and closes what it has."""
+
+STALL_WARNINGS = (*LOAD_WARNINGS, " ms to be applied: ", "no command was applied for ")
+STALLED_ATTEMPTS_MAX = 3
+
+
+class StalledTrialError(AssertionError):
+    """All calls of the process succeeded, and it only warned about a stall, which a busy host may have caused."""
 
 
 @dataclass(frozen=True)
@@ -251,13 +258,13 @@ class Trial:
             return  # libuv ends a process that has lost its last files between `make_room` and its first loop
         assert self.needy.status == 0
         said, error = "\n".join(self.needy.said) + self._log(), self._shortage.error
-        # A busy host stalls the process whether or not a call fails, so a warning about a stall has no cause to name.
-        stalls = (*STALL_WARNINGS, " ms to be applied: ", "no command was applied for ")
-        logged = [line for line in self._log().splitlines() if not any(each in line for each in stalls)]
-        has_noticed = "failed" in said or logged or not self._has_served
-        if self._is_strict and has_noticed:
+        has_failed = "failed" in said or not self._has_served
+        logged = self._log().splitlines()
+        if self._is_strict and (has_failed or logged):
             reasons = [os.strerror(getattr(errno, error)), *REASONS.get(error, ())]
-            assert any(reason.lower() in said.lower() for reason in reasons), "it does not name the reason"
+            if not any(reason.lower() in said.lower() for reason in reasons):
+                is_stalled = not has_failed and all(any(each in line for each in STALL_WARNINGS) for line in logged)
+                raise (StalledTrialError if is_stalled else AssertionError)("it does not name the reason")
 
     async def _start(self) -> InterceptedProcess:
         own, other = socket.socketpair()
@@ -415,15 +422,27 @@ async def test_all_processes_keep_working_whichever_syscall_fails(
 ) -> None:
     numbers, failures = count(1), list[Exception]()
 
+    async def try_one(number: int) -> bool:
+        """Return whether the process has made `number` calls, so that one of them has failed."""
+        is_reached = False
+        for attempt in range(1, STALLED_ATTEMPTS_MAX + 1):
+            trial = Trial(forker, tmp_path / f"{number}-{attempt}", role, Shortage(calls, error, number, seconds))
+            try:
+                await trial.run()
+            except StalledTrialError as failure:
+                if attempt < STALLED_ATTEMPTS_MAX:
+                    is_reached |= bool(trial.needy.failed)
+                    continue  # a stall that the injected error causes is likely to recur
+                failures.append(failure)
+            except Exception as failure:
+                failures.append(failure)
+            break
+        return is_reached or bool(trial.needy.failed)
+
     async def try_some(wanted: Iterator[int]) -> bool:
         """Returns whether the last was reached."""
         for number in wanted:
-            trial = Trial(forker, tmp_path / str(number), role, Shortage(calls, error, number, seconds))
-            try:
-                await trial.run()
-            except Exception as failure:
-                failures.append(failure)
-            if not trial.needy.failed:
+            if not await try_one(number):
                 return False
         return True
 
