@@ -1,8 +1,8 @@
 """Tests of timeouts across all resources: a call uses its own timeout if it has one, and otherwise the handle's."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
 import pytest
@@ -21,6 +21,7 @@ from copycat.coordination import (
 from copycat.errors import CommandTimeoutError, ConfigurationError, LockTimeoutError, Outcome, QueryTimeoutError
 from copycat.resource import Resource
 from tests.support.replicas import Replicas, connect
+from tests.support.virtual_time import virtual
 from tests.support.waiting import turns
 
 KINDS = (
@@ -62,10 +63,10 @@ HOLD: dict[Any, Callable[[Any], Any]] = {
 }
 
 
-@pytest.fixture(params=WAITS)
-async def waiting(request: pytest.FixtureRequest) -> Any:
+@asynccontextmanager
+async def endless_wait(name: str) -> AsyncIterator[tuple[Any, Wait]]:
     """A handle, and a call of it that waits for what does not come."""
-    kind, wait = WAITS[request.param]
+    kind, wait = WAITS[name]
     replicas = Replicas(*KINDS)
     handles: list[Resource] = [await (await connect(replicas)).create("the one", kind) for _ in range(2)]
     if kind not in HOLD:
@@ -75,11 +76,18 @@ async def waiting(request: pytest.FixtureRequest) -> Any:
         yield handles[0], wait
 
 
-async def test_wait_uses_timeout_from_with_timeout(waiting: tuple[Any, Wait]) -> None:
-    handle, wait = waiting
+@pytest.fixture(params=WAITS)
+async def waiting(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Any, Wait]]:
+    async with endless_wait(request.param) as handle_and_wait:
+        yield handle_and_wait
 
-    with pytest.raises((LockTimeoutError, QueryTimeoutError)):
-        await wait(handle.with_timeout(0.01))
+
+@pytest.mark.parametrize("name", WAITS)
+@virtual
+async def test_wait_uses_timeout_from_with_timeout(name: str) -> None:
+    async with endless_wait(name) as (handle, wait):
+        with pytest.raises((LockTimeoutError, QueryTimeoutError)):
+            await wait(handle.with_timeout(0.01))
 
 
 async def test_wait_with_zero_timeout_fails_after_first_response(waiting: tuple[Any, Wait]) -> None:
@@ -115,19 +123,21 @@ async def test_hold_all_and_mirror_wait_for_support_zero_timeout() -> None:
     assert not await two.is_locked()
 
 
-@pytest.mark.long
-async def test_wait_is_unlimited_by_default_or_with_timeout_none(waiting: tuple[Any, Wait]) -> None:
+@pytest.mark.parametrize("name", WAITS)
+@virtual
+async def test_wait_is_unlimited_by_default_or_with_timeout_none(name: str) -> None:
     """The timeout of `open` limits only the wait for a response from the cluster."""
-    handle, wait = waiting
-    handle._timeout = 0.01
-    waits = [asyncio.ensure_future(wait(handle)), asyncio.ensure_future(wait(handle.with_timeout(0.01), timeout=None))]
+    async with endless_wait(name) as (handle, wait):
+        handle._timeout = 0.01
+        calls = [wait(handle), wait(handle.with_timeout(0.01), timeout=None)]
+        waits = [asyncio.ensure_future(each) for each in calls]
 
-    done, _ = await asyncio.wait(waits, timeout=0.03)
+        done, _ = await asyncio.wait(waits, timeout=1)
 
-    assert not done
-    for each in waits:
-        each.cancel()
-    await turns()
+        assert not done
+        for each in waits:
+            each.cancel()
+        await turns()
 
 
 @pytest.mark.long
@@ -160,6 +170,7 @@ async def test_calls_and_handles_reject_invalid_timeouts(timeout: Any) -> None:
     assert await cc.paths() == ["the one"]
 
 
+@virtual
 async def test_queue_and_election_run_ignore_handle_timeout() -> None:
     """`with_timeout` limits single calls, whereas these methods run until they are stopped."""
     cc = await connect(Replicas(*KINDS))
@@ -179,6 +190,7 @@ async def test_queue_and_election_run_ignore_handle_timeout() -> None:
         await turns()
 
 
+@virtual
 async def test_only_with_timeout_limits_the_wait_for_a_command_that_continues() -> None:
     cc = await connect(Replicas(DistributedCounter))
     counter = await cc.create("visits", DistributedCounter, timeout=1)

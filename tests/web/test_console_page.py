@@ -141,9 +141,18 @@ def site() -> Iterator[Site]:
 
 
 @pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
+def shared_browser() -> Iterator[Browser]:
     with Browser() as browser:
         yield browser
+
+
+@pytest.fixture
+def browser(shared_browser: Browser) -> Browser:
+    """The browser, without the page, requests and messages of whichever test used it last."""
+    shared_browser.open("about:blank")
+    shared_browser.requests()
+    shared_browser.console_messages()
+    return shared_browser
 
 
 def picture(browser: Browser, name: str) -> None:
@@ -244,8 +253,7 @@ def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser:
 @pytest.mark.nightly_after(5)
 @pytest.mark.parametrize("name", [*KINDS, *filter(None, RUNBOOK_OVERRIDES.values()), "exit-status-71"])
 def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browser, name: str) -> None:
-    if not browser.run("return typeof showRunbook === 'function'"):
-        browser.open(site.url)
+    browser.open(site.url)
     browser.run("return showRunbook(arguments[0])", name)
     text = browser.run("return document.querySelector('dialog[open]').innerText")
 

@@ -91,13 +91,11 @@ class ShopCluster(MixedCluster):
     def __init__(self, directory, old, level_max):
         super().__init__(directory, [old] * 3)
         self.level_max = level_max
-        self.may_campaign = False  # for the members of this release
 
     def command(self, name):
         command = [*super().command(name), "--resources", "shop:Shop", "--level-after", "1"]
-        if self.releases[name] is not HERE:
-            return [*command, "--level-max", str(self.level_max)]
-        return command if self.may_campaign else [*command, "--election-timeout", "60"]
+        command += ["--election-timeout", "3000"]  # so that a busy host does not cost the member of 0.18 its leadership
+        return command if self.releases[name] is HERE else [*command, "--level-max", str(self.level_max)]
 
     def environment(self, name):
         environment = super().environment(name)
@@ -138,7 +136,6 @@ async def test_followers_agree_with_leader_of_0_18_at_a_lower_level_and_each_tim
                 assert await cluster.leader() == "a"
                 assert await cluster.levels() == {level_max}
 
-                cluster.may_campaign = True
                 for name in "bca":
                     await cluster.switch(name, HERE)
                 tags = set(tags)  # a leader of this release does not let each member order the set
