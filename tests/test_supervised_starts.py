@@ -107,7 +107,7 @@ def members():
     return ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True))
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True], ids=["alone", "shared"])
 @pytest.mark.parametrize("api", [copycat, blocking])

@@ -73,7 +73,7 @@ def test_export_and_import(site):
     assert not site.is_map_durable()
 
 
-@pytest.mark.nightly
+@pytest.mark.nightly_after(1)
 def test_upgrade_and_going_back(site):
     old = released(PREVIOUS_COMMIT)
     fill(site, old)

@@ -1,4 +1,4 @@
-"""Lists the cells of the table, chooses the sample for CI, and runs cells.
+"""Lists the cells of the table, chooses the sample that pytest runs, and runs cells.
 
 `python -m tests.outcomes.table ROWS INTERRUPTIONS` runs all cells whose names match these two regular expressions. It
 prints their problems, their limits, and by how much each call has outlasted its timeout.

@@ -283,7 +283,6 @@ def passed(tmp_path_factory: pytest.TempPathFactory) -> Counter[str]:
     return Counter(re.findall(r"^test_(\w+)\.py::.+ PASSED ", shown, re.MULTILINE))
 
 
-@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("page", [page for page, _ in TESTS], ids=page_name)
 def test_example_tests_pass_with_documented_pass_count(page: Path, passed: Counter[str]) -> None:

@@ -51,7 +51,6 @@ def test_simulated_sample_keeps_the_rules():
     check_simulated([each for each in SAMPLE if not each.is_real])
 
 
-@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.posix
 @pytest.mark.process

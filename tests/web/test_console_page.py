@@ -162,7 +162,7 @@ def picture(browser: Browser, name: str) -> None:
         Path(PICTURES, f"{name}.png").write_bytes(taken)
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(3)
 @pytest.mark.parametrize("theme", ["light", "dark"])
 @pytest.mark.parametrize("width", [375, 1280])
 def test_page_renders_cluster_data_and_escapes_user_content(

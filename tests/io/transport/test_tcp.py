@@ -431,7 +431,6 @@ async def test_tls_lets_a_server_listen_beyond_loopback(caplog: pytest.LogCaptur
     await transport.close()
 
 
-@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("count", [1, 60], ids=["in one burst", "bit by bit"])
 @pytest.mark.parametrize("is_closed_first", [False, True], ids=["read on", "closed meanwhile"])

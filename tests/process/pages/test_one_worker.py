@@ -122,7 +122,7 @@ def stories(tmp_path_factory: pytest.TempPathFactory) -> dict[str, ProgramReport
     return dict(zip((each.name for each in present), asyncio.run(tell()), strict=True))
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.name)
 def test_job_runs_on_one_worker_and_fails_over_when_worker_is_killed(
     program: Program, stories: dict[str, ProgramReport]

@@ -155,7 +155,7 @@ CELLS = [
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(3)
 @pytest.mark.parametrize(
     ("plan", "way", "cls"), CELLS, ids=lambda each: {HARMFUL: "harmful", HARMLESS: "harmless"}.get(each)
 )

@@ -163,7 +163,7 @@ def test_snapshot_costs_no_election_and_no_lock(monkeypatch, hook):
     simulate(scenario, resources=[OLD])
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(4)
 @pytest.mark.long
 @pytest.mark.parametrize(("edit", "seconds"), [("harmless", 1.5), ("harmless", 6), ("fee", 6)])
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
